@@ -43,6 +43,7 @@ test: lint
 
 lint: .venv/.stamp-dev
 	$(BIN)/ruff check $(SOURCES)
+	$(BIN)/ruff format --check $(SOURCES)
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 

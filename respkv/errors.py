@@ -251,7 +251,7 @@ def no_such_client() -> RespError:
 
 def debug_not_allowed() -> RespError:
     return RespError(
-        "ERR DEBUG command not allowed. If the enable-debug-command option is set to \"local\", you can run it from a "
+        'ERR DEBUG command not allowed. If the enable-debug-command option is set to "local", you can run it from a '
         "local connection, otherwise you need to set this option in the configuration file, and then restart the "
         "server."
     )
@@ -346,8 +346,10 @@ def timeout(reason: str = "no outcome in time") -> RespError:
 
 def partly_applied(error: RespError) -> RespError:
     """Of a command that spans shards, some did their part and one answered `error`."""
-    return RespError(f"TIMEOUT some shards applied their part, another answered '{error.text}'; "
-                     "the command may have been applied in part")
+    return RespError(
+        f"TIMEOUT some shards applied their part, another answered '{error.text}'; "
+        "the command may have been applied in part"
+    )
 
 
 def misconf(reason: str) -> RespError:
@@ -366,8 +368,10 @@ def is_refusal(error: RespError) -> bool:
 
 def too_much_at_once(bytes_max: int) -> RespError:
     """What is written together has grown too large for the log; sent again by itself the command may do."""
-    return RespError(f"ERR commands that are applied together may write about {bytes_max >> 20} MiB at the most; "
-                     "the command was not applied")
+    return RespError(
+        f"ERR commands that are applied together may write about {bytes_max >> 20} MiB at the most; "
+        "the command was not applied"
+    )
 
 
 def oom() -> RespError:

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 Number = int | float
 Labelled = Mapping[tuple[str, ...], Number]  # label values -> number
 
+
 class Metrics(Collector):
     """The metrics of one node; all names begin with `respkv_`."""
 

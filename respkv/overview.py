@@ -133,9 +133,11 @@ def _node(node: NodeStatus) -> dict[str, Any]:
         "memory": "used_memory_rss", "uptime": "uptime_in_seconds",
     }  # fmt: skip
     cpu = float(info.get("used_cpu_user", 0)) + float(info.get("used_cpu_sys", 0))
-    return {"node": node.node, "address": node.address, "error": "", "cpu": cpu} | {
-        name: int(info.get(field_name, 0)) for name, field_name in counts.items()
-    } | {"by_command": _by_command(info)}
+    return (
+        {"node": node.node, "address": node.address, "error": "", "cpu": cpu}
+        | {name: int(info.get(field_name, 0)) for name, field_name in counts.items()}
+        | {"by_command": _by_command(info)}
+    )
 
 
 def _replicas(nodes: list[NodeStatus], shard: int) -> list[dict[str, Any]]:

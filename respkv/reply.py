@@ -165,13 +165,33 @@ class NullArray:
     """A null array (`*-1`) in RESP2, a null in RESP3."""
 
 
-
 OK: Final = Simple(b"OK")
 PONG: Final = Simple(b"PONG")
 QUEUED: Final = Simple(b"QUEUED")
 NULL_ARRAY: Final = NullArray()
 
-Reply = bytes | int | float | bool | None | list[Any] | dict[Any, Any] | set[Any] | frozenset[Any] | (
-    Simple | RespError | OrderedSet | Pairs | PairMap | Push | Verbatim | BigNumber | Decimal | Encoded | NullArray
-    | LongBulk
+Reply = (
+    bytes
+    | int
+    | float
+    | bool
+    | None
+    | list[Any]
+    | dict[Any, Any]
+    | set[Any]
+    | frozenset[Any]
+    | (
+        Simple
+        | RespError
+        | OrderedSet
+        | Pairs
+        | PairMap
+        | Push
+        | Verbatim
+        | BigNumber
+        | Decimal
+        | Encoded
+        | NullArray
+        | LongBulk
+    )
 )

@@ -18,9 +18,7 @@ from respkv.commands.table import Spec
 DEFAULT: Final = b"default"
 
 NOTHING_TO_REMOVE: Final = "The password you are trying to remove from the user does not exist"
-BAD_HASH: Final = (
-    "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
-)
+BAD_HASH: Final = "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
 _HEX: Final = frozenset((string.digits + "abcdef").encode())
 _HASH_CHARACTERS: Final = 64
 

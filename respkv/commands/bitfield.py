@@ -139,14 +139,23 @@ def _change(operation: _Operation, data: bytearray) -> int | None:
     return old if operation.name == b"SET" else new
 
 
-@command("BITFIELD", arity=-2, flags="write denyoom", keys=(1, 1, 1), access="RW access update variable_flags",
-         key_notes="`GET` only reads, `SET` and `INCRBY` write", group="bitmap", since="3.2.0",
-         summary="Read and change integers of any width within a string", complexity="O(1) for each operation",
-         syntax="key "
-                "[operation: GET (encoding_offset: encoding offset:integer) | "
-                "(write: [OVERFLOW (wrap_sat_fail: WRAP | SAT | FAIL)] "
-                "(write_operation: SET (encoding_offset_value: encoding offset:integer value:integer) | "
-                "INCRBY (encoding_offset_increment: encoding offset:integer increment:integer)))]...")
+@command(
+    "BITFIELD",
+    arity=-2,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    access="RW access update variable_flags",
+    key_notes="`GET` only reads, `SET` and `INCRBY` write",
+    group="bitmap",
+    since="3.2.0",
+    summary="Read and change integers of any width within a string",
+    complexity="O(1) for each operation",
+    syntax="key "
+    "[operation: GET (encoding_offset: encoding offset:integer) | "
+    "(write: [OVERFLOW (wrap_sat_fail: WRAP | SAT | FAIL)] "
+    "(write_operation: SET (encoding_offset_value: encoding offset:integer value:integer) | "
+    "INCRBY (encoding_offset_increment: encoding offset:integer increment:integer)))]...",
+)
 def bitfield(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key, operations = args[1], _parse(args, ctx)
     db.string_length(key)  # for its type
@@ -168,9 +177,18 @@ def bitfield(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return replies
 
 
-@command("BITFIELD_RO", arity=-2, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="bitmap",
-         since="6.0.0", complexity="O(1) for each operation", summary="Read integers of any width within a string",
-         syntax="key [GET (encoding_offset: encoding offset:integer)]...")
+@command(
+    "BITFIELD_RO",
+    arity=-2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="bitmap",
+    since="6.0.0",
+    complexity="O(1) for each operation",
+    summary="Read integers of any width within a string",
+    syntax="key [GET (encoding_offset: encoding offset:integer)]...",
+)
 def bitfield_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
     operations = _parse(args, ctx)
     if any(operation.name != b"GET" for operation in operations):

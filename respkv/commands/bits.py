@@ -56,9 +56,17 @@ def _bit(db: Db, key: bytes, offset: int) -> int:
     return byte[0] >> (7 - (offset & 7)) & 1 if byte else 0
 
 
-@command("SETBIT", arity=4, flags="write denyoom", keys=(1, 1, 1), access="RW access update", group="bitmap",
-         since="2.2.0", summary="Set one bit of a string",
-         syntax="key offset:integer value:integer")
+@command(
+    "SETBIT",
+    arity=4,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    access="RW access update",
+    group="bitmap",
+    since="2.2.0",
+    summary="Set one bit of a string",
+    syntax="key offset:integer value:integer",
+)
 def setbit(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key = args[1]
     offset = bit_offset(args[2], ctx)
@@ -75,8 +83,17 @@ def setbit(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return was
 
 
-@command("GETBIT", arity=3, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="bitmap", since="2.2.0",
-         summary="Read one bit of a string", syntax="key offset:integer")
+@command(
+    "GETBIT",
+    arity=3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="bitmap",
+    since="2.2.0",
+    summary="Read one bit of a string",
+    syntax="key offset:integer",
+)
 def getbit(db: Db, args: list[bytes], ctx: Context) -> Reply:
     offset = bit_offset(args[2], ctx)
     return _bit(db, args[1], offset)
@@ -110,10 +127,19 @@ def _clamp(start: int, end: int, total: int) -> tuple[int, int]:
     return start, min(end, total - 1)
 
 
-@command("BITCOUNT", arity=-2, flags="readonly", keys=(1, 1, 1), access="RO access", group="bitmap", since="2.6.0",
-         summary="Count the bits that are 1", complexity="O(N) for N bytes",
-         syntax="key [index: start:integer end:integer [index_unit: BYTE | BIT]@7.0.0]",
-         history=("7.0.0 Takes `BYTE` and `BIT`",))
+@command(
+    "BITCOUNT",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="bitmap",
+    since="2.6.0",
+    summary="Count the bits that are 1",
+    complexity="O(N) for N bytes",
+    syntax="key [index: start:integer end:integer [index_unit: BYTE | BIT]@7.0.0]",
+    history=("7.0.0 Takes `BYTE` and `BIT`",),
+)
 def bitcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.string(args[1])
     if value is None:
@@ -136,10 +162,19 @@ def bitcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return popcount(part) - before.bit_count() - after.bit_count()
 
 
-@command("BITPOS", arity=-3, flags="readonly", keys=(1, 1, 1), access="RO access", group="bitmap", since="2.8.7",
-         summary="Find the first bit that is 1, or 0", complexity="O(N) for N bytes",
-         syntax="key bit:integer [index: start:integer [end_index: end:integer [index_unit: BYTE | BIT]@7.0.0]]",
-         history=("7.0.0 Takes `BYTE` and `BIT`",))
+@command(
+    "BITPOS",
+    arity=-3,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="bitmap",
+    since="2.8.7",
+    summary="Find the first bit that is 1, or 0",
+    complexity="O(N) for N bytes",
+    syntax="key bit:integer [index: start:integer [end_index: end:integer [index_unit: BYTE | BIT]@7.0.0]]",
+    history=("7.0.0 Takes `BYTE` and `BIT`",),
+)
 def bitpos(db: Db, args: list[bytes], ctx: Context) -> Reply:
     wanted = integer(args[2])
     if wanted not in (0, 1):
@@ -191,12 +226,20 @@ def _find_bit(value: bytes, wanted: int, start: int, end: int) -> int:
 # --- combining ---
 
 
-@command("BITOP", arity=-4, flags="write denyoom", keys=(2, -1, 1), group="bitmap", since="2.6.0",
-         key_specs=(KeySpec(2, 0, 1, ("OW", "update")), KeySpec(3, -1, 1, ("RO", "access"))),
-         summary="Combine strings bit by bit", complexity="O(N) for N bytes",
-         syntax="(operation: AND | OR | XOR | NOT | DIFF@8.2.0 | DIFF1@8.2.0 | ANDOR@8.2.0 | ONE@8.2.0) "
-                "destkey:key key#1...",
-         history=("8.2.0 Takes `DIFF`, `DIFF1`, `ANDOR` and `ONE`",))
+@command(
+    "BITOP",
+    arity=-4,
+    flags="write denyoom",
+    keys=(2, -1, 1),
+    group="bitmap",
+    since="2.6.0",
+    key_specs=(KeySpec(2, 0, 1, ("OW", "update")), KeySpec(3, -1, 1, ("RO", "access"))),
+    summary="Combine strings bit by bit",
+    complexity="O(N) for N bytes",
+    syntax="(operation: AND | OR | XOR | NOT | DIFF@8.2.0 | DIFF1@8.2.0 | ANDOR@8.2.0 | ONE@8.2.0) "
+    "destkey:key key#1...",
+    history=("8.2.0 Takes `DIFF`, `DIFF1`, `ANDOR` and `ONE`",),
+)
 def bitop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     name, target, sources = args[1].upper(), args[2], args[3:]
     combine = _combiner(name, len(sources))

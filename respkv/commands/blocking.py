@@ -28,44 +28,86 @@ def _pop_item(db: Db, args: list[bytes], *, left: bool) -> Reply:
     return NULL_ARRAY
 
 
-@command("BLPOP", arity=-3, flags="write noscript blocking", keys=(1, -2, 1), access="RW access delete", group="list",
-         since="2.0.0", summary="Take the first element of the first list that there is, or wait for one",
-         complexity="O(N) for N keys", syntax="key... timeout:double", history=_FRACTIONS)
+@command(
+    "BLPOP",
+    arity=-3,
+    flags="write noscript blocking",
+    keys=(1, -2, 1),
+    access="RW access delete",
+    group="list",
+    since="2.0.0",
+    summary="Take the first element of the first list that there is, or wait for one",
+    complexity="O(N) for N keys",
+    syntax="key... timeout:double",
+    history=_FRACTIONS,
+)
 def blpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop_item(db, args, left=True)
 
 
-@command("BRPOP", arity=-3, flags="write noscript blocking", keys=(1, -2, 1), access="RW access delete", group="list",
-         since="2.0.0", summary="Take the last element of the first list that there is, or wait for one",
-         complexity="O(N) for N keys", syntax="key... timeout:double", history=_FRACTIONS)
+@command(
+    "BRPOP",
+    arity=-3,
+    flags="write noscript blocking",
+    keys=(1, -2, 1),
+    access="RW access delete",
+    group="list",
+    since="2.0.0",
+    summary="Take the last element of the first list that there is, or wait for one",
+    complexity="O(N) for N keys",
+    syntax="key... timeout:double",
+    history=_FRACTIONS,
+)
 def brpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop_item(db, args, left=False)
 
 
-@command("BLMPOP", arity=-5, flags="write blocking movablekeys", group="list", since="7.0.0", key_specs=(
-             KeySpec(2, 0, 1, ("RW", "access", "delete"), counted=True),),
-         summary="Take elements from the first of several lists that there is, or wait for one",
-         complexity="O(N+M) for N keys and M elements returned",
-         syntax="timeout:double numkeys:integer key... (where: LEFT | RIGHT) [COUNT count:integer]")
+@command(
+    "BLMPOP",
+    arity=-5,
+    flags="write blocking movablekeys",
+    group="list",
+    since="7.0.0",
+    key_specs=(KeySpec(2, 0, 1, ("RW", "access", "delete"), counted=True),),
+    summary="Take elements from the first of several lists that there is, or wait for one",
+    complexity="O(N+M) for N keys and M elements returned",
+    syntax="timeout:double numkeys:integer key... (where: LEFT | RIGHT) [COUNT count:integer]",
+)
 def blmpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     seconds(args[1])
     return lists.pop_first(db, args[2:])
 
 
-@command("BLMOVE", arity=6, flags="write denyoom noscript blocking", keys=(1, 2, 1), key_specs=_MOVED, group="list",
-         since="6.2.0", summary="Move an element from one list to another, or wait for one",
-         syntax="source:key#0 destination:key#1 (wherefrom: LEFT | RIGHT) (whereto: LEFT | RIGHT) timeout:double")
+@command(
+    "BLMOVE",
+    arity=6,
+    flags="write denyoom noscript blocking",
+    keys=(1, 2, 1),
+    key_specs=_MOVED,
+    group="list",
+    since="6.2.0",
+    summary="Move an element from one list to another, or wait for one",
+    syntax="source:key#0 destination:key#1 (wherefrom: LEFT | RIGHT) (whereto: LEFT | RIGHT) timeout:double",
+)
 def blmove(db: Db, args: list[bytes], ctx: Context) -> Reply:
     from_left, to_left = is_left(args[3]), is_left(args[4])
     seconds(args[5])
     return lists.move(db, args[1], args[2], from_left=from_left, to_left=to_left)
 
 
-@command("BRPOPLPUSH", arity=4, flags="write denyoom noscript blocking", keys=(1, 2, 1), key_specs=_MOVED,
-         group="list", since="2.2.0",
-         summary="Move the last element of a list to the beginning of another, or wait for one",
-         syntax="source:key#0 destination:key#1 timeout:double", history=_FRACTIONS,
-         deprecated="6.2.0 `BLMOVE` with `RIGHT` and `LEFT`")
+@command(
+    "BRPOPLPUSH",
+    arity=4,
+    flags="write denyoom noscript blocking",
+    keys=(1, 2, 1),
+    key_specs=_MOVED,
+    group="list",
+    since="2.2.0",
+    summary="Move the last element of a list to the beginning of another, or wait for one",
+    syntax="source:key#0 destination:key#1 timeout:double",
+    history=_FRACTIONS,
+    deprecated="6.2.0 `BLMOVE` with `RIGHT` and `LEFT`",
+)
 def brpoplpush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     seconds(args[3])
     return lists.move(db, args[1], args[2], from_left=False, to_left=True)
@@ -82,27 +124,51 @@ def _pop_member(db: Db, args: list[bytes], *, highest: bool) -> Reply:
     return NULL_ARRAY
 
 
-@command("BZPOPMIN", arity=-3, flags="write noscript fast blocking", keys=(1, -2, 1), access="RW access delete",
-         group="sorted-set", since="5.0.0", complexity="O(log(N)) for N members",
-         summary="Take the member with the lowest score of the first sorted set that there is, or wait for one",
-         syntax="key... timeout:double", history=_FRACTIONS)
+@command(
+    "BZPOPMIN",
+    arity=-3,
+    flags="write noscript fast blocking",
+    keys=(1, -2, 1),
+    access="RW access delete",
+    group="sorted-set",
+    since="5.0.0",
+    complexity="O(log(N)) for N members",
+    summary="Take the member with the lowest score of the first sorted set that there is, or wait for one",
+    syntax="key... timeout:double",
+    history=_FRACTIONS,
+)
 def bzpopmin(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop_member(db, args, highest=False)
 
 
-@command("BZPOPMAX", arity=-3, flags="write noscript fast blocking", keys=(1, -2, 1), access="RW access delete",
-         group="sorted-set", since="5.0.0", complexity="O(log(N)) for N members",
-         summary="Take the member with the highest score of the first sorted set that there is, or wait for one",
-         syntax="key... timeout:double", history=_FRACTIONS)
+@command(
+    "BZPOPMAX",
+    arity=-3,
+    flags="write noscript fast blocking",
+    keys=(1, -2, 1),
+    access="RW access delete",
+    group="sorted-set",
+    since="5.0.0",
+    complexity="O(log(N)) for N members",
+    summary="Take the member with the highest score of the first sorted set that there is, or wait for one",
+    syntax="key... timeout:double",
+    history=_FRACTIONS,
+)
 def bzpopmax(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop_member(db, args, highest=True)
 
 
-@command("BZMPOP", arity=-5, flags="write blocking movablekeys", group="sorted-set", since="7.0.0", key_specs=(
-             KeySpec(2, 0, 1, ("RW", "access", "delete"), counted=True),),
-         summary="Take members from the first of several sorted sets that there is, or wait for one",
-         complexity="O(K) + O(M*log(N)) for K keys and M of N members",
-         syntax="timeout:double numkeys:integer key... (where: MIN | MAX) [COUNT count:integer]")
+@command(
+    "BZMPOP",
+    arity=-5,
+    flags="write blocking movablekeys",
+    group="sorted-set",
+    since="7.0.0",
+    key_specs=(KeySpec(2, 0, 1, ("RW", "access", "delete"), counted=True),),
+    summary="Take members from the first of several sorted sets that there is, or wait for one",
+    complexity="O(K) + O(M*log(N)) for K keys and M of N members",
+    syntax="timeout:double numkeys:integer key... (where: MIN | MAX) [COUNT count:integer]",
+)
 def bzmpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     seconds(args[1])
     return sorted_sets.pop_first(db, args[2:])

@@ -17,9 +17,7 @@ from respkv.keyspace.values import STRING
 from respkv.reply import Reply
 
 CONDITIONS: Final = frozenset((b"IFEQ", b"IFNE", b"IFDEQ", b"IFDNE"))
-SYNTAX: Final = (
-    "IFEQ ifeq-value@8.4.0 | IFNE ifne-value@8.4.0 | IFDEQ ifdeq-digest@8.4.0 | IFDNE ifdne-digest@8.4.0"
-)
+SYNTAX: Final = "IFEQ ifeq-value@8.4.0 | IFNE ifne-value@8.4.0 | IFDEQ ifdeq-digest@8.4.0 | IFDNE ifdne-digest@8.4.0"
 _DIGEST_BYTES: Final = 16
 
 
@@ -47,16 +45,35 @@ class Condition(NamedTuple):
         return (value == self.expected) == wants_equal
 
 
-@command("DIGEST", arity=2, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="string", since="8.4.0",
-         summary="Tell the digest of a string", complexity="O(N) for N bytes", syntax="key")
+@command(
+    "DIGEST",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="string",
+    since="8.4.0",
+    summary="Tell the digest of a string",
+    complexity="O(N) for N bytes",
+    syntax="key",
+)
 def digest(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.string(args[1])
     return None if value is None else digest_of(value)
 
 
-@command("DELEX", arity=-2, flags="write fast", keys=(1, 1, 1), access="RW delete variable_flags", group="string",
-         since="8.4.0", summary="Delete a key, or a string if it is as expected",
-         complexity="O(1), and O(N) for the digest of N bytes", syntax=f"key [condition: {SYNTAX}]")
+@command(
+    "DELEX",
+    arity=-2,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW delete variable_flags",
+    group="string",
+    since="8.4.0",
+    summary="Delete a key, or a string if it is as expected",
+    complexity="O(1), and O(N) for the digest of N bytes",
+    syntax=f"key [condition: {SYNTAX}]",
+)
 def delex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key = args[1]
     if len(args) not in (2, 4):
@@ -73,8 +90,17 @@ def delex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _delete(db, key) if condition.holds(db.string(key)) else 0
 
 
-@command("DELIFEQ", arity=3, flags="write fast", keys=(1, 1, 1), access="RW delete", group="string", since="9.0.0",
-         summary="Delete a string if it has this value, as `DELEX` with `IFEQ` does", syntax="key value")
+@command(
+    "DELIFEQ",
+    arity=3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="string",
+    since="9.0.0",
+    summary="Delete a string if it has this value, as `DELEX` with `IFEQ` does",
+    syntax="key value",
+)
 def delifeq(db: Db, args: list[bytes], ctx: Context) -> Reply:
     """Valkey's name for it."""
     return _delete(db, args[1]) if db.string(args[1]) == args[2] else 0

@@ -139,36 +139,82 @@ def _expire_field(db: Db, value: HashValue, name: bytes, at_ms: int, condition: 
     return _DONE
 
 
-@command("HEXPIRE", arity=-6, flags="write fast", keys=(1, 1, 1), access="RW update", group="hash", since="7.4.0",
-         summary="Let fields of a hash expire after some seconds", complexity=_MANY,
-         syntax="key seconds:integer" + _CONDITION + _FIELDS)
+@command(
+    "HEXPIRE",
+    arity=-6,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="hash",
+    since="7.4.0",
+    summary="Let fields of a hash expire after some seconds",
+    complexity=_MANY,
+    syntax="key seconds:integer" + _CONDITION + _FIELDS,
+)
 def hexpire(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _expire(db, args, "hexpire", 1000, db.now_ms)
 
 
-@command("HPEXPIRE", arity=-6, flags="write fast", keys=(1, 1, 1), access="RW update", group="hash", since="7.4.0",
-         summary="Let fields of a hash expire after some milliseconds", complexity=_MANY,
-         syntax="key milliseconds:integer" + _CONDITION + _FIELDS)
+@command(
+    "HPEXPIRE",
+    arity=-6,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="hash",
+    since="7.4.0",
+    summary="Let fields of a hash expire after some milliseconds",
+    complexity=_MANY,
+    syntax="key milliseconds:integer" + _CONDITION + _FIELDS,
+)
 def hpexpire(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _expire(db, args, "hpexpire", 1, db.now_ms)
 
 
-@command("HEXPIREAT", arity=-6, flags="write fast", keys=(1, 1, 1), access="RW update", group="hash", since="7.4.0",
-         summary="Let fields of a hash expire at a Unix time in seconds", complexity=_MANY,
-         syntax="key unix-time-seconds:unix-time" + _CONDITION + _FIELDS)
+@command(
+    "HEXPIREAT",
+    arity=-6,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="hash",
+    since="7.4.0",
+    summary="Let fields of a hash expire at a Unix time in seconds",
+    complexity=_MANY,
+    syntax="key unix-time-seconds:unix-time" + _CONDITION + _FIELDS,
+)
 def hexpireat(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _expire(db, args, "hexpireat", 1000, db.ahead_ms)
 
 
-@command("HPEXPIREAT", arity=-6, flags="write fast", keys=(1, 1, 1), access="RW update", group="hash", since="7.4.0",
-         summary="Let fields of a hash expire at a Unix time in milliseconds", complexity=_MANY,
-         syntax="key unix-time-milliseconds:unix-time" + _CONDITION + _FIELDS)
+@command(
+    "HPEXPIREAT",
+    arity=-6,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="hash",
+    since="7.4.0",
+    summary="Let fields of a hash expire at a Unix time in milliseconds",
+    complexity=_MANY,
+    syntax="key unix-time-milliseconds:unix-time" + _CONDITION + _FIELDS,
+)
 def hpexpireat(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _expire(db, args, "hpexpireat", 1, db.ahead_ms)
 
 
-@command("HPERSIST", arity=-5, flags="write fast", keys=(1, 1, 1), access="RW update", group="hash", since="7.4.0",
-         summary="Let fields of a hash never expire", complexity=_MANY, syntax="key" + _FIELDS)
+@command(
+    "HPERSIST",
+    arity=-5,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="hash",
+    since="7.4.0",
+    summary="Let fields of a hash never expire",
+    complexity=_MANY,
+    syntax="key" + _FIELDS,
+)
 def hpersist(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1], whole=False)
     names = _fields(args)
@@ -206,30 +252,68 @@ def _times(db: Db, args: list[bytes], unit_ms: int, base_ms: int) -> Reply:
     return found
 
 
-@command("HTTL", arity=-5, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="hash", since="7.4.0",
-         summary="Tell in how many seconds fields of a hash expire", complexity=_MANY, tips="nondeterministic_output",
-         syntax="key" + _FIELDS)
+@command(
+    "HTTL",
+    arity=-5,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="hash",
+    since="7.4.0",
+    summary="Tell in how many seconds fields of a hash expire",
+    complexity=_MANY,
+    tips="nondeterministic_output",
+    syntax="key" + _FIELDS,
+)
 def httl(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _times(db, args, 1000, db.now_ms)
 
 
-@command("HPTTL", arity=-5, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="hash", since="7.4.0",
-         summary="Tell in how many milliseconds fields of a hash expire", complexity=_MANY,
-         tips="nondeterministic_output", syntax="key" + _FIELDS)
+@command(
+    "HPTTL",
+    arity=-5,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="hash",
+    since="7.4.0",
+    summary="Tell in how many milliseconds fields of a hash expire",
+    complexity=_MANY,
+    tips="nondeterministic_output",
+    syntax="key" + _FIELDS,
+)
 def hpttl(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _times(db, args, 1, db.now_ms)
 
 
-@command("HEXPIRETIME", arity=-5, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="hash",
-         since="7.4.0", summary="Tell the Unix time in seconds at which fields of a hash expire", complexity=_MANY,
-         syntax="key" + _FIELDS)
+@command(
+    "HEXPIRETIME",
+    arity=-5,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="hash",
+    since="7.4.0",
+    summary="Tell the Unix time in seconds at which fields of a hash expire",
+    complexity=_MANY,
+    syntax="key" + _FIELDS,
+)
 def hexpiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _times(db, args, 1000, db.ahead_ms)
 
 
-@command("HPEXPIRETIME", arity=-5, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="hash",
-         since="7.4.0", summary="Tell the Unix time in milliseconds at which fields of a hash expire",
-         complexity=_MANY, syntax="key" + _FIELDS)
+@command(
+    "HPEXPIRETIME",
+    arity=-5,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="hash",
+    since="7.4.0",
+    summary="Tell the Unix time in milliseconds at which fields of a hash expire",
+    complexity=_MANY,
+    syntax="key" + _FIELDS,
+)
 def hpexpiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _times(db, args, 1, db.ahead_ms)
 
@@ -263,8 +347,9 @@ def _options(db: Db, name: str, args: list[bytes], other_expiry: bytes) -> _Opti
             at += 1 + len(found.fields)
         elif word in units or word == other_expiry:
             if found.expiry:
-                raise errors.generic(f"Only one of EX, PX, EXAT, PXAT or {other_expiry.decode()} arguments can be "
-                                     "specified")
+                raise errors.generic(
+                    f"Only one of EX, PX, EXAT, PXAT or {other_expiry.decode()} arguments can be specified"
+                )
             found.expiry = word
             if word in units:
                 if at == len(args):
@@ -286,10 +371,19 @@ def _options(db: Db, name: str, args: list[bytes], other_expiry: bytes) -> _Opti
     return found
 
 
-@command("HGETEX", arity=-5, flags="write fast", keys=(1, 1, 1), access="RW access update",
-         key_notes="Writes when an expiry changes", group="hash", since="8.0.0",
-         summary="Read fields of a hash and change when they expire", complexity=_MANY,
-         syntax=f"key [expiration: {_TIMES} | PERSIST]" + _FIELDS)
+@command(
+    "HGETEX",
+    arity=-5,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW access update",
+    key_notes="Writes when an expiry changes",
+    group="hash",
+    since="8.0.0",
+    summary="Read fields of a hash and change when they expire",
+    complexity=_MANY,
+    syntax=f"key [expiration: {_TIMES} | PERSIST]" + _FIELDS,
+)
 def hgetex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key = args[1]
     value = db.collection(HashValue, key, whole=False)
@@ -311,10 +405,19 @@ def hgetex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return found
 
 
-@command("HSETEX", arity=-6, flags="write denyoom fast", keys=(1, 1, 1), access="RW update", group="hash",
-         since="8.0.0", summary="Set fields of a hash that expire", complexity=_MANY,
-         syntax=f"key [key-condition: NX | XX]@9.0.0 [condition: FNX | FXX] [expiration: {_TIMES} | KEEPTTL] "
-                "FIELDS (fields: numfields:integer (data: field value)...)")
+@command(
+    "HSETEX",
+    arity=-6,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="hash",
+    since="8.0.0",
+    summary="Set fields of a hash that expire",
+    complexity=_MANY,
+    syntax=f"key [key-condition: NX | XX]@9.0.0 [condition: FNX | FXX] [expiration: {_TIMES} | KEEPTTL] "
+    "FIELDS (fields: numfields:integer (data: field value)...)",
+)
 def hsetex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key = args[1]
     options = _options(db, "hsetex", args, b"KEEPTTL")
@@ -340,8 +443,18 @@ def hsetex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return 1
 
 
-@command("HGETDEL", arity=-5, flags="write fast", keys=(1, 1, 1), access="RW access delete", group="hash",
-         since="8.0.0", summary="Read fields of a hash and delete them", complexity=_MANY, syntax="key" + _FIELDS)
+@command(
+    "HGETDEL",
+    arity=-5,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW access delete",
+    group="hash",
+    since="8.0.0",
+    summary="Read fields of a hash and delete them",
+    complexity=_MANY,
+    syntax="key" + _FIELDS,
+)
 def hgetdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1], whole=False)
     names = _fields(args)

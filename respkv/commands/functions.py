@@ -36,27 +36,61 @@ def _call(db: Db, args: list[bytes], ctx: Context, *, reads: bool) -> Reply:
     return ctx.scripts.call(db, args[1], args[3 : 3 + count], args[3 + count :], reads=reads)
 
 
-@command("FCALL", arity=-3, flags=_FLAGS, key_specs=_keys("RW access update"), group="scripting", since="7.0.0",
-         summary="Call a function", complexity=_COMPLEXITY, syntax=_SYNTAX)
+@command(
+    "FCALL",
+    arity=-3,
+    flags=_FLAGS,
+    key_specs=_keys("RW access update"),
+    group="scripting",
+    since="7.0.0",
+    summary="Call a function",
+    complexity=_COMPLEXITY,
+    syntax=_SYNTAX,
+)
 def fcall(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _call(db, args, ctx, reads=False)
 
 
-@command("FCALL_RO", arity=-3, flags="readonly " + _FLAGS, key_specs=_keys("RO access"), group="scripting",
-         since="7.0.0", summary="Call a function that only reads", complexity=_COMPLEXITY, syntax=_SYNTAX)
+@command(
+    "FCALL_RO",
+    arity=-3,
+    flags="readonly " + _FLAGS,
+    key_specs=_keys("RO access"),
+    group="scripting",
+    since="7.0.0",
+    summary="Call a function that only reads",
+    complexity=_COMPLEXITY,
+    syntax=_SYNTAX,
+)
 def fcall_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _call(db, args, ctx, reads=True)
 
 
-@command("FUNCTION", arity=-2, group="scripting", group_category=False, since="7.0.0",
-         summary="Keep libraries of functions", complexity="That of the subcommand")
+@command(
+    "FUNCTION",
+    arity=-2,
+    group="scripting",
+    group_category=False,
+    since="7.0.0",
+    summary="Keep libraries of functions",
+    complexity="That of the subcommand",
+)
 def function(db: Db, args: list[bytes], ctx: Context) -> Reply:
     reply: Reply = run_subcommand(db, args, ctx)
     return reply
 
 
-@command("FUNCTION|LOAD", arity=-3, flags="write denyoom noscript", group="scripting", since="7.0.0",
-         spread=spread.EVERYWHERE, tips=_ALL, summary="Keep a library", syntax="[REPLACE] function-code")
+@command(
+    "FUNCTION|LOAD",
+    arity=-3,
+    flags="write denyoom noscript",
+    group="scripting",
+    since="7.0.0",
+    spread=spread.EVERYWHERE,
+    tips=_ALL,
+    summary="Keep a library",
+    syntax="[REPLACE] function-code",
+)
 def function_load(db: Db, args: list[bytes], ctx: Context) -> Reply:
     *options, code = args[2:]
     for option in options:
@@ -65,16 +99,34 @@ def function_load(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return ctx.scripts.libraries.load(code, replace=bool(options))
 
 
-@command("FUNCTION|DELETE", arity=3, flags="write noscript", group="scripting", since="7.0.0",
-         spread=spread.EVERYWHERE, tips=_ALL, summary="Delete a library", syntax="library-name")
+@command(
+    "FUNCTION|DELETE",
+    arity=3,
+    flags="write noscript",
+    group="scripting",
+    since="7.0.0",
+    spread=spread.EVERYWHERE,
+    tips=_ALL,
+    summary="Delete a library",
+    syntax="library-name",
+)
 def function_delete(db: Db, args: list[bytes], ctx: Context) -> Reply:
     ctx.scripts.libraries.delete(args[2])
     return OK
 
 
-@command("FUNCTION|FLUSH", arity=-2, flags="write noscript", group="scripting", since="7.0.0",
-         spread=spread.EVERYWHERE, tips=_ALL, summary="Delete all libraries", complexity="O(N) for N functions",
-         syntax="[async: ASYNC | SYNC]")
+@command(
+    "FUNCTION|FLUSH",
+    arity=-2,
+    flags="write noscript",
+    group="scripting",
+    since="7.0.0",
+    spread=spread.EVERYWHERE,
+    tips=_ALL,
+    summary="Delete all libraries",
+    complexity="O(N) for N functions",
+    syntax="[async: ASYNC | SYNC]",
+)
 def function_flush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if len(args) > 3:
         raise errors.bad_subcommand_syntax(args[0], args[1])
@@ -84,15 +136,31 @@ def function_flush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK
 
 
-@command("FUNCTION|DUMP", arity=2, flags="noscript", group="scripting", since="7.0.0",
-         summary="All libraries as one string for FUNCTION RESTORE", complexity="O(N) for N functions")
+@command(
+    "FUNCTION|DUMP",
+    arity=2,
+    flags="noscript",
+    group="scripting",
+    since="7.0.0",
+    summary="All libraries as one string for FUNCTION RESTORE",
+    complexity="O(N) for N functions",
+)
 def function_dump(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return ctx.scripts.libraries.dump()
 
 
-@command("FUNCTION|RESTORE", arity=-3, flags="write denyoom noscript", group="scripting", since="7.0.0",
-         spread=spread.EVERYWHERE, tips=_ALL, summary="Keep the libraries of a FUNCTION DUMP",
-         complexity="O(N) for N functions", syntax="serialized-value [policy: FLUSH | APPEND | REPLACE]")
+@command(
+    "FUNCTION|RESTORE",
+    arity=-3,
+    flags="write denyoom noscript",
+    group="scripting",
+    since="7.0.0",
+    spread=spread.EVERYWHERE,
+    tips=_ALL,
+    summary="Keep the libraries of a FUNCTION DUMP",
+    complexity="O(N) for N functions",
+    syntax="serialized-value [policy: FLUSH | APPEND | REPLACE]",
+)
 def function_restore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if len(args) > 4:
         raise errors.bad_subcommand_syntax(args[0], args[1])
@@ -103,9 +171,17 @@ def function_restore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK
 
 
-@command("FUNCTION|LIST", arity=-2, flags="noscript", group="scripting", since="7.0.0",
-         tips="nondeterministic_output_order", summary="Tell which functions there are",
-         complexity="O(N) for N functions", syntax="[LIBRARYNAME library-name-pattern] [WITHCODE]")
+@command(
+    "FUNCTION|LIST",
+    arity=-2,
+    flags="noscript",
+    group="scripting",
+    since="7.0.0",
+    tips="nondeterministic_output_order",
+    summary="Tell which functions there are",
+    complexity="O(N) for N functions",
+    syntax="[LIBRARYNAME library-name-pattern] [WITHCODE]",
+)
 def function_list(db: Db, args: list[bytes], ctx: Context) -> Reply:
     pattern, with_code, options = None, False, iter(args[2:])
     for option in options:
@@ -137,9 +213,16 @@ def _described(functions: dict[bytes, Any]) -> list[dict[bytes, Reply]]:
     ]
 
 
-@command("FUNCTION|STATS", arity=2, flags="noscript allow_busy", group="scripting", since="7.0.0",
-         tips="nondeterministic_output request_policy:all_shards response_policy:special",
-         summary="Tell how many functions there are, and what is running", spread=spread.FUNCTION_STATS)
+@command(
+    "FUNCTION|STATS",
+    arity=2,
+    flags="noscript allow_busy",
+    group="scripting",
+    since="7.0.0",
+    tips="nondeterministic_output request_policy:all_shards response_policy:special",
+    summary="Tell how many functions there are, and what is running",
+    spread=spread.FUNCTION_STATS,
+)
 def function_stats(db: Db, args: list[bytes], ctx: Context) -> Reply:
     libraries, running, script = ctx.scripts.libraries, ctx.scripts.running, None
     if running is not None:
@@ -149,9 +232,16 @@ def function_stats(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return {b"running_script": script, b"engines": {b"LUA": counts}}
 
 
-@command("FUNCTION|KILL", arity=2, flags="noscript allow_busy", group="scripting", since="7.0.0",
-         spread=spread.ONE_SUCCEEDS, summary="End the function that is running; nothing of it is kept",
-         tips="request_policy:all_shards response_policy:one_succeeded")
+@command(
+    "FUNCTION|KILL",
+    arity=2,
+    flags="noscript allow_busy",
+    group="scripting",
+    since="7.0.0",
+    spread=spread.ONE_SUCCEEDS,
+    summary="End the function that is running; nothing of it is kept",
+    tips="request_policy:all_shards response_policy:one_succeeded",
+)
 def function_kill(db: Db, args: list[bytes], ctx: Context) -> Reply:
     ctx.scripts.kill(is_function=True)
     return OK

@@ -89,11 +89,20 @@ def _coordinates(place: Place) -> list[Decimal]:
 # --- members and their places ---
 
 
-@command("GEOADD", arity=-5, flags="write denyoom", keys=(1, 1, 1), access="RW update", group="geo", since="3.2.0",
-         summary="Add members with a place each, or move them", complexity="O(log(N)) a member",
-         syntax="key [condition: NX | XX]@6.2.0 [change=CH@6.2.0] "
-                "(longitude_latitude_member: longitude:double latitude:double member)...",
-         history=("6.2.0 Takes `CH`, `NX` and `XX`",))
+@command(
+    "GEOADD",
+    arity=-5,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="geo",
+    since="3.2.0",
+    summary="Add members with a place each, or move them",
+    complexity="O(log(N)) a member",
+    syntax="key [condition: NX | XX]@6.2.0 [change=CH@6.2.0] "
+    "(longitude_latitude_member: longitude:double latitude:double member)...",
+    history=("6.2.0 Takes `CH`, `NX` and `XX`",),
+)
 def geoadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     at = 2
     while at < len(args) and args[at].upper() in (b"NX", b"XX", b"CH"):
@@ -112,16 +121,35 @@ def _scores(db: Db, key: bytes, members: Sequence[bytes]) -> list[float | None]:
     return [None] * len(members) if value is None else list(map(value.get, members))
 
 
-@command("GEOPOS", arity=-2, flags="readonly", keys=(1, 1, 1), access="RO access", group="geo", since="3.2.0",
-         summary="Read the places of members", complexity="O(N) for N members", syntax="key member...")
+@command(
+    "GEOPOS",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="geo",
+    since="3.2.0",
+    summary="Read the places of members",
+    complexity="O(N) for N members",
+    syntax="key member...",
+)
 def geopos(db: Db, args: list[bytes], ctx: Context) -> Reply:
     scores = _scores(db, args[1], args[2:])
     return [NULL_ARRAY if score is None else _coordinates(geohash.place_of(score)) for score in scores]
 
 
-@command("GEOHASH", arity=-2, flags="readonly", keys=(1, 1, 1), access="RO access", group="geo", since="3.2.0",
-         summary="Read the places of members as geohash.org writes them", complexity="O(log(N)) a member",
-         syntax="key member...")
+@command(
+    "GEOHASH",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="geo",
+    since="3.2.0",
+    summary="Read the places of members as geohash.org writes them",
+    complexity="O(log(N)) a member",
+    syntax="key member...",
+)
 def geohash_(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return [None if score is None else geohash.text_of(score).encode() for score in _scores(db, args[1], args[2:])]
 
@@ -129,9 +157,18 @@ def geohash_(db: Db, args: list[bytes], ctx: Context) -> Reply:
 _UNITS: Final = "unit: M | KM | FT | MI"
 
 
-@command("GEODIST", arity=-4, flags="readonly", keys=(1, 1, 1), access="RO access", group="geo", since="3.2.0",
-         summary="Tell how far it is from one member to another", complexity="O(log(N))",
-         syntax=f"key member1 member2 [{_UNITS}]")
+@command(
+    "GEODIST",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="geo",
+    since="3.2.0",
+    summary="Tell how far it is from one member to another",
+    complexity="O(log(N))",
+    syntax=f"key member1 member2 [{_UNITS}]",
+)
 def geodist(db: Db, args: list[bytes], ctx: Context) -> Reply:
     metres = _unit(args[4]) if len(args) == 5 else 1.0
     if len(args) > 5:
@@ -305,17 +342,36 @@ _UPPER: Final = "7.0.0 Takes units in upper case"
 _POLYGONS: Final = "9.0.0 Takes `BYPOLYGON`, which has its middle itself"
 
 
-@command("GEOSEARCH", arity=-7, flags="readonly", keys=(1, 1, 1), access="RO access", group="geo", since="6.2.0",
-         summary="Find the members in an area", complexity=_RADIUS_COMPLEXITY,
-         syntax=f"key {_SEARCH_SYNTAX} [WITHCOORD] [WITHDIST] [WITHHASH]", history=(_UPPER, _POLYGONS))
+@command(
+    "GEOSEARCH",
+    arity=-7,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="geo",
+    since="6.2.0",
+    summary="Find the members in an area",
+    complexity=_RADIUS_COMPLEXITY,
+    syntax=f"key {_SEARCH_SYNTAX} [WITHCOORD] [WITHDIST] [WITHHASH]",
+    history=(_UPPER, _POLYGONS),
+)
 def geosearch(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _search(db, args, 1, None)
 
 
-@command("GEOSEARCHSTORE", arity=-8, flags="write denyoom", keys=(1, 2, 1), group="geo", since="6.2.0",
-         key_specs=(KeySpec(1, 0, 1, ("OW", "update")), KeySpec(2, 0, 1, ("RO", "access"))),
-         summary="Store the members in an area as another sorted set", complexity=_RADIUS_COMPLEXITY,
-         syntax=f"destination:key source:key#1 {_SEARCH_SYNTAX} [STOREDIST]", history=(_UPPER, _POLYGONS))
+@command(
+    "GEOSEARCHSTORE",
+    arity=-8,
+    flags="write denyoom",
+    keys=(1, 2, 1),
+    group="geo",
+    since="6.2.0",
+    key_specs=(KeySpec(1, 0, 1, ("OW", "update")), KeySpec(2, 0, 1, ("RO", "access"))),
+    summary="Store the members in an area as another sorted set",
+    complexity=_RADIUS_COMPLEXITY,
+    syntax=f"destination:key source:key#1 {_SEARCH_SYNTAX} [STOREDIST]",
+    history=(_UPPER, _POLYGONS),
+)
 def geosearchstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _search(db, args, 2, args[1])
 
@@ -370,32 +426,74 @@ _STORE: Final = " [STORE key#1] [STOREDIST key#2]"
 _ANY_HISTORY: Final = "6.2.0 Takes `ANY` with `COUNT`"
 
 
-@command("GEORADIUS", arity=-6, flags="write denyoom movablekeys", keys=(1, 1, 1), key_specs=_radius_specs(6),
-         keys_of=_radius_keys, group="geo", since="3.2.0", summary="Find or store the members in a circle",
-         complexity=_RADIUS_COMPLEXITY, syntax=_AROUND + _ANY + _STORE, history=(_ANY_HISTORY, _UPPER),
-         deprecated="6.2.0 `GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument")
+@command(
+    "GEORADIUS",
+    arity=-6,
+    flags="write denyoom movablekeys",
+    keys=(1, 1, 1),
+    key_specs=_radius_specs(6),
+    keys_of=_radius_keys,
+    group="geo",
+    since="3.2.0",
+    summary="Find or store the members in a circle",
+    complexity=_RADIUS_COMPLEXITY,
+    syntax=_AROUND + _ANY + _STORE,
+    history=(_ANY_HISTORY, _UPPER),
+    deprecated="6.2.0 `GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument",
+)
 def georadius(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _radius(db, args, by_member=False, stores=True)
 
 
-@command("GEORADIUS_RO", arity=-6, flags="readonly", keys=(1, 1, 1), access="RO access", group="geo", since="3.2.10",
-         summary="Find the members in a circle", complexity=_RADIUS_COMPLEXITY, syntax=_AROUND + _ANY,
-         history=(_ANY_HISTORY,), deprecated="6.2.0 `GEOSEARCH` with the `BYRADIUS` argument")
+@command(
+    "GEORADIUS_RO",
+    arity=-6,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="geo",
+    since="3.2.10",
+    summary="Find the members in a circle",
+    complexity=_RADIUS_COMPLEXITY,
+    syntax=_AROUND + _ANY,
+    history=(_ANY_HISTORY,),
+    deprecated="6.2.0 `GEOSEARCH` with the `BYRADIUS` argument",
+)
 def georadius_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _radius(db, args, by_member=False, stores=False)
 
 
-@command("GEORADIUSBYMEMBER", arity=-5, flags="write denyoom movablekeys", keys=(1, 1, 1), key_specs=_radius_specs(5),
-         keys_of=_radius_keys, group="geo", since="3.2.0", summary="Find or store the members around one of them",
-         complexity=_RADIUS_COMPLEXITY, syntax=_AROUND_MEMBER + _ANY_MEMBER + _STORE, history=(_UPPER,),
-         deprecated="6.2.0 `GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` and `FROMMEMBER` arguments")
+@command(
+    "GEORADIUSBYMEMBER",
+    arity=-5,
+    flags="write denyoom movablekeys",
+    keys=(1, 1, 1),
+    key_specs=_radius_specs(5),
+    keys_of=_radius_keys,
+    group="geo",
+    since="3.2.0",
+    summary="Find or store the members around one of them",
+    complexity=_RADIUS_COMPLEXITY,
+    syntax=_AROUND_MEMBER + _ANY_MEMBER + _STORE,
+    history=(_UPPER,),
+    deprecated="6.2.0 `GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` and `FROMMEMBER` arguments",
+)
 def georadiusbymember(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _radius(db, args, by_member=True, stores=True)
 
 
-@command("GEORADIUSBYMEMBER_RO", arity=-5, flags="readonly", keys=(1, 1, 1), access="RO access", group="geo",
-         since="3.2.10", summary="Find the members around one of them", complexity=_RADIUS_COMPLEXITY,
-         syntax=_AROUND_MEMBER + _ANY_MEMBER,
-         deprecated="6.2.0 `GEOSEARCH` with the `BYRADIUS` and `FROMMEMBER` arguments")
+@command(
+    "GEORADIUSBYMEMBER_RO",
+    arity=-5,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="geo",
+    since="3.2.10",
+    summary="Find the members around one of them",
+    complexity=_RADIUS_COMPLEXITY,
+    syntax=_AROUND_MEMBER + _ANY_MEMBER,
+    deprecated="6.2.0 `GEOSEARCH` with the `BYRADIUS` and `FROMMEMBER` arguments",
+)
 def georadiusbymember_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _radius(db, args, by_member=True, stores=False)

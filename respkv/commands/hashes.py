@@ -25,23 +25,52 @@ def _set_all(db: Db, args: list[bytes], name: str) -> int:
     return created
 
 
-@command("HSET", arity=-4, flags="write denyoom fast", keys=(1, 1, 1), access="RW update", group="hash", since="2.0.0",
-         summary="Set fields of a hash", complexity="O(1) a field", syntax="key (field_value: field value)...",
-         history=("4.0.0 Takes several fields",))
+@command(
+    "HSET",
+    arity=-4,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="hash",
+    since="2.0.0",
+    summary="Set fields of a hash",
+    complexity="O(1) a field",
+    syntax="key (field_value: field value)...",
+    history=("4.0.0 Takes several fields",),
+)
 def hset(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _set_all(db, args, "hset")
 
 
-@command("HMSET", arity=-4, flags="write denyoom fast", keys=(1, 1, 1), access="RW update", group="hash",
-         since="2.0.0", summary="Set fields of a hash", complexity="O(N) for N fields",
-         syntax="key (field_value: field value)...", deprecated="4.0.0 `HSET` with several fields")
+@command(
+    "HMSET",
+    arity=-4,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="hash",
+    since="2.0.0",
+    summary="Set fields of a hash",
+    complexity="O(N) for N fields",
+    syntax="key (field_value: field value)...",
+    deprecated="4.0.0 `HSET` with several fields",
+)
 def hmset(db: Db, args: list[bytes], ctx: Context) -> Reply:
     _set_all(db, args, "hmset")
     return OK
 
 
-@command("HSETNX", arity=4, flags="write denyoom fast", keys=(1, 1, 1), access="RW insert", group="hash",
-         since="2.0.0", summary="Set a field of a hash unless it is there", syntax="key field value")
+@command(
+    "HSETNX",
+    arity=4,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW insert",
+    group="hash",
+    since="2.0.0",
+    summary="Set a field of a hash unless it is there",
+    syntax="key field value",
+)
 def hsetnx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.changing(HashValue, args[1], whole=False)
     if args[2] in value:
@@ -51,68 +80,154 @@ def hsetnx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return 1
 
 
-@command("HGET", arity=3, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="hash", since="2.0.0",
-         summary="Read a field of a hash", syntax="key field")
+@command(
+    "HGET",
+    arity=3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="hash",
+    since="2.0.0",
+    summary="Read a field of a hash",
+    syntax="key field",
+)
 def hget(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1], whole=False)
     return None if value is None else value.get(args[2])
 
 
-@command("HMGET", arity=-3, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="hash", since="2.0.0",
-         summary="Read several fields of a hash", complexity="O(N) for N fields", syntax="key field...")
+@command(
+    "HMGET",
+    arity=-3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="hash",
+    since="2.0.0",
+    summary="Read several fields of a hash",
+    complexity="O(N) for N fields",
+    syntax="key field...",
+)
 def hmget(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1], whole=False)
     return [None] * (len(args) - 2) if value is None else list(map(value.get, args[2:]))
 
 
-@command("HGETALL", arity=2, flags="readonly", keys=(1, 1, 1), access="RO access", group="hash", since="2.0.0",
-         summary="Read a whole hash", complexity="O(N) for N fields", tips="nondeterministic_output_order",
-         syntax="key")
+@command(
+    "HGETALL",
+    arity=2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="hash",
+    since="2.0.0",
+    summary="Read a whole hash",
+    complexity="O(N) for N fields",
+    tips="nondeterministic_output_order",
+    syntax="key",
+)
 def hgetall(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1])
     return {} if value is None else dict(value.items())
 
 
-@command("HKEYS", arity=2, flags="readonly", keys=(1, 1, 1), access="RO access", group="hash", since="2.0.0",
-         summary="List the fields of a hash", complexity="O(N) for N fields", tips="nondeterministic_output_order",
-         syntax="key")
+@command(
+    "HKEYS",
+    arity=2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="hash",
+    since="2.0.0",
+    summary="List the fields of a hash",
+    complexity="O(N) for N fields",
+    tips="nondeterministic_output_order",
+    syntax="key",
+)
 def hkeys(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1])
     return [] if value is None else list(value.fields())
 
 
-@command("HVALS", arity=2, flags="readonly", keys=(1, 1, 1), access="RO access", group="hash", since="2.0.0",
-         summary="List the values in a hash", complexity="O(N) for N fields", tips="nondeterministic_output_order",
-         syntax="key")
+@command(
+    "HVALS",
+    arity=2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="hash",
+    since="2.0.0",
+    summary="List the values in a hash",
+    complexity="O(N) for N fields",
+    tips="nondeterministic_output_order",
+    syntax="key",
+)
 def hvals(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1])
     return [] if value is None else [text for _, text in value.items()]
 
 
-@command("HLEN", arity=2, flags="readonly fast", keys=(1, 1, 1), access="RO", group="hash", since="2.0.0",
-         summary="Count the fields of a hash", syntax="key")
+@command(
+    "HLEN",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO",
+    group="hash",
+    since="2.0.0",
+    summary="Count the fields of a hash",
+    syntax="key",
+)
 def hlen(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1])
     return 0 if value is None else len(value)
 
 
-@command("HSTRLEN", arity=3, flags="readonly fast", keys=(1, 1, 1), access="RO", group="hash", since="3.2.0",
-         summary="Tell how long the value of a field is", syntax="key field")
+@command(
+    "HSTRLEN",
+    arity=3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO",
+    group="hash",
+    since="3.2.0",
+    summary="Tell how long the value of a field is",
+    syntax="key field",
+)
 def hstrlen(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1], whole=False)
     return 0 if value is None else len(value.get(args[2]) or b"")
 
 
-@command("HEXISTS", arity=3, flags="readonly fast", keys=(1, 1, 1), access="RO", group="hash", since="2.0.0",
-         summary="Tell whether a hash has a field", syntax="key field")
+@command(
+    "HEXISTS",
+    arity=3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO",
+    group="hash",
+    since="2.0.0",
+    summary="Tell whether a hash has a field",
+    syntax="key field",
+)
 def hexists(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1], whole=False)
     return int(value is not None and args[2] in value)
 
 
-@command("HDEL", arity=-3, flags="write fast", keys=(1, 1, 1), access="RW delete", group="hash", since="2.0.0",
-         summary="Delete fields of a hash", complexity="O(N) for N fields", syntax="key field...",
-         history=("2.4.0 Takes several fields",))
+@command(
+    "HDEL",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="hash",
+    since="2.0.0",
+    summary="Delete fields of a hash",
+    complexity="O(N) for N fields",
+    syntax="key field...",
+    history=("2.4.0 Takes several fields",),
+)
 def hdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1], whole=False)
     if value is None:
@@ -123,8 +238,17 @@ def hdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return deleted
 
 
-@command("HINCRBY", arity=4, flags="write denyoom fast", keys=(1, 1, 1), access="RW access update", group="hash",
-         since="2.0.0", summary="Add to an integer in a hash", syntax="key field increment:integer")
+@command(
+    "HINCRBY",
+    arity=4,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW access update",
+    group="hash",
+    since="2.0.0",
+    summary="Add to an integer in a hash",
+    syntax="key field increment:integer",
+)
 def hincrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
     increment = integer(args[3])
     value = db.changing(HashValue, args[1], whole=False)
@@ -137,8 +261,17 @@ def hincrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return total
 
 
-@command("HINCRBYFLOAT", arity=4, flags="write denyoom fast", keys=(1, 1, 1), access="RW access update", group="hash",
-         since="2.6.0", summary="Add to a floating-point number in a hash", syntax="key field increment:double")
+@command(
+    "HINCRBYFLOAT",
+    arity=4,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW access update",
+    group="hash",
+    since="2.6.0",
+    summary="Add to a floating-point number in a hash",
+    syntax="key field increment:double",
+)
 def hincrbyfloat(db: Db, args: list[bytes], ctx: Context) -> Reply:
     increment = longdouble.parse(args[3])
     if increment is None:
@@ -159,17 +292,36 @@ def hincrbyfloat(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return text
 
 
-@command("HRANDFIELD", arity=-2, flags="readonly", keys=(1, 1, 1), access="RO access", group="hash", since="6.2.0",
-         summary="Pick fields of a hash at random", complexity="O(N) for N fields", tips="nondeterministic_output",
-         syntax="key [options: count:integer [WITHVALUES]]")
+@command(
+    "HRANDFIELD",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="hash",
+    since="6.2.0",
+    summary="Pick fields of a hash at random",
+    complexity="O(N) for N fields",
+    tips="nondeterministic_output",
+    syntax="key [options: count:integer [WITHVALUES]]",
+)
 def hrandfield(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return random_members(db, HashValue, args, ctx, b"WITHVALUES")
 
 
-@command("HSCAN", arity=-3, flags="readonly", keys=(1, 1, 1), access="RO access", group="hash", since="2.8.0",
-         summary="Walk through a hash, some fields at a time",
-         complexity="O(1) for a call, O(N) to walk through N fields", tips="nondeterministic_output",
-         syntax="key cursor:integer [MATCH pattern] [COUNT count:integer] [NOVALUES@7.4.0]")
+@command(
+    "HSCAN",
+    arity=-3,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="hash",
+    since="2.8.0",
+    summary="Walk through a hash, some fields at a time",
+    complexity="O(1) for a call, O(N) to walk through N fields",
+    tips="nondeterministic_output",
+    syntax="key cursor:integer [MATCH pattern] [COUNT count:integer] [NOVALUES@7.4.0]",
+)
 def hscan(db: Db, args: list[bytes], ctx: Context) -> Reply:
     cursor, found = scan_members(db, HashValue, args)
     return [cursor, [word for item in found for word in item]]

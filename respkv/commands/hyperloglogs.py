@@ -42,9 +42,18 @@ def _write(db: Db, key: bytes, value: bytes | None, found: Dense | Sparse) -> No
         db.set_string(key, bytes(found.data), db.expire_at_ms(key), raw=True)
 
 
-@command("PFADD", arity=-2, flags="write denyoom fast", keys=(1, 1, 1), access="RW insert", group="hyperloglog",
-         since="2.8.9", summary="Add elements to a HyperLogLog", complexity="O(1) an element",
-         syntax="key [element...]")
+@command(
+    "PFADD",
+    arity=-2,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW insert",
+    group="hyperloglog",
+    since="2.8.9",
+    summary="Add elements to a HyperLogLog",
+    complexity="O(1) an element",
+    syntax="key [element...]",
+)
 def pfadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key = args[1]
     value = _value(db, key)
@@ -60,10 +69,19 @@ def pfadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return 1
 
 
-@command("PFCOUNT", arity=-2, flags="readonly", keys=(1, -1, 1), access="RW access", group="hyperloglog",
-         since="2.8.9", summary="Tell about how many different elements were added to HyperLogLogs, in all",
-         complexity="O(1) for one key, O(N) for N of them", syntax="key...",
-         key_notes="RW because it may change the internal representation of the key, and propagate to replicas")
+@command(
+    "PFCOUNT",
+    arity=-2,
+    flags="readonly",
+    keys=(1, -1, 1),
+    access="RW access",
+    group="hyperloglog",
+    since="2.8.9",
+    summary="Tell about how many different elements were added to HyperLogLogs, in all",
+    complexity="O(1) for one key, O(N) for N of them",
+    syntax="key...",
+    key_notes="RW because it may change the internal representation of the key, and propagate to replicas",
+)
 def pfcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     values = [value for key in args[1:] if (value := _value(db, key)) is not None]
     try:
@@ -85,10 +103,18 @@ def _count(db: Db, key: bytes, value: bytes) -> int:
     return count
 
 
-@command("PFMERGE", arity=-2, flags="write denyoom", keys=(1, -1, 1), group="hyperloglog", since="2.8.9",
-         key_specs=(KeySpec(1, 0, 1, ("RW", "access", "insert")), KeySpec(2, -1, 1, ("RO", "access"))),
-         summary="Add to a HyperLogLog all that was added to others", complexity="O(N) for N of them",
-         syntax="destkey:key sourcekey:key#1...")
+@command(
+    "PFMERGE",
+    arity=-2,
+    flags="write denyoom",
+    keys=(1, -1, 1),
+    group="hyperloglog",
+    since="2.8.9",
+    key_specs=(KeySpec(1, 0, 1, ("RW", "access", "insert")), KeySpec(2, -1, 1, ("RO", "access"))),
+    summary="Add to a HyperLogLog all that was added to others",
+    complexity="O(N) for N of them",
+    syntax="destkey:key sourcekey:key#1...",
+)
 def pfmerge(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value, *others = [_value(db, key) for key in args[1:]]
     sources = [other for other in others if other is not None]
@@ -104,9 +130,19 @@ def pfmerge(db: Db, args: list[bytes], ctx: Context) -> Reply:
 # --- for tests ---
 
 
-@command("PFDEBUG", arity=3, flags="write denyoom admin", keys=(2, 2, 1), access="RW access", group="hyperloglog",
-         since="2.8.9", summary="Look into a HyperLogLog", complexity="N/A", doc_flags="syscmd",
-         syntax="subcommand key")
+@command(
+    "PFDEBUG",
+    arity=3,
+    flags="write denyoom admin",
+    keys=(2, 2, 1),
+    access="RW access",
+    group="hyperloglog",
+    since="2.8.9",
+    summary="Look into a HyperLogLog",
+    complexity="N/A",
+    doc_flags="syscmd",
+    syntax="subcommand key",
+)
 def pfdebug(db: Db, args: list[bytes], ctx: Context) -> Reply:
     name, key = args[1].lower(), args[2]
     value = _value(db, key)
@@ -130,8 +166,17 @@ def pfdebug(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return list(hyperloglog.registers_of(dense)) if name == b"getreg" else int(not is_dense)
 
 
-@command("PFSELFTEST", kind="server", arity=1, flags="admin", group="hyperloglog", since="2.8.9",
-         summary="Test how HyperLogLogs are kept, and their estimates", complexity="N/A", doc_flags="syscmd")
+@command(
+    "PFSELFTEST",
+    kind="server",
+    arity=1,
+    flags="admin",
+    group="hyperloglog",
+    since="2.8.9",
+    summary="Test how HyperLogLogs are kept, and their estimates",
+    complexity="N/A",
+    doc_flags="syscmd",
+)
 def pfselftest(call: object) -> Reply:
     """As Redis's, with fewer elements: the node does nothing else meanwhile."""
     registers = bytes(random.choices(range(64), k=hyperloglog.REGISTERS))

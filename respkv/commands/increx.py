@@ -74,11 +74,19 @@ class _Numbers:
         return Decimal(text) if self.is_float else int(text)
 
 
-@command("INCREX", arity=-2, flags="write denyoom fast", keys=(1, 1, 1), access="RW access update", group="string",
-         since="8.8.0", summary="Add to a number within bounds, and say when it expires",
-         syntax="key [increment: BYFLOAT float:double | BYINT integer] [SATURATE] [LBOUND lowerbound:double] "
-                "[UBOUND upperbound:double] [expiration: EX seconds:integer | PX milliseconds:integer | "
-                "EXAT unix-time-seconds:unix-time | PXAT unix-time-milliseconds:unix-time | PERSIST] [ENX]")
+@command(
+    "INCREX",
+    arity=-2,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW access update",
+    group="string",
+    since="8.8.0",
+    summary="Add to a number within bounds, and say when it expires",
+    syntax="key [increment: BYFLOAT float:double | BYINT integer] [SATURATE] [LBOUND lowerbound:double] "
+    "[UBOUND upperbound:double] [expiration: EX seconds:integer | PX milliseconds:integer | "
+    "EXAT unix-time-seconds:unix-time | PXAT unix-time-milliseconds:unix-time | PERSIST] [ENX]",
+)
 def increx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     """The new number, and by how much it has changed: 0 if it would be out of bounds, unless SATURATE makes it the
     bound."""

@@ -50,23 +50,49 @@ def string_encoding(db: Db, key: bytes, value: bytes) -> str:
     return "int"
 
 
-@command("OBJECT", arity=-2, group="generic", group_category=False, since="2.2.3", complexity="That of the subcommand",
-         summary="Look at how a value is kept")
+@command(
+    "OBJECT",
+    arity=-2,
+    group="generic",
+    group_category=False,
+    since="2.2.3",
+    complexity="That of the subcommand",
+    summary="Look at how a value is kept",
+)
 def object_(db: Db, args: list[bytes], ctx: Context) -> Reply:
     reply: Reply = run_subcommand(db, args, ctx)
     return reply
 
 
-@command("OBJECT|ENCODING", arity=3, flags="readonly", keys=(2, 2, 1), access="RO", group="generic", since="2.2.3",
-         summary="Tell how Redis would encode a value", tips="nondeterministic_output", syntax="key")
+@command(
+    "OBJECT|ENCODING",
+    arity=3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    access="RO",
+    group="generic",
+    since="2.2.3",
+    summary="Tell how Redis would encode a value",
+    tips="nondeterministic_output",
+    syntax="key",
+)
 def object_encoding(db: Db, args: list[bytes], ctx: Context) -> Reply:
     found = encoding(db, args[2])
     return None if found is None else found.encode()
 
 
-@command("OBJECT|FREQ", arity=3, flags="readonly", keys=(2, 2, 1), access="RO", group="generic", since="4.0.0",
-         summary="Tell how often a key is used, on a logarithmic scale", tips="nondeterministic_output",
-         syntax="key")
+@command(
+    "OBJECT|FREQ",
+    arity=3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    access="RO",
+    group="generic",
+    since="4.0.0",
+    summary="Tell how often a key is used, on a logarithmic scale",
+    tips="nondeterministic_output",
+    syntax="key",
+)
 def object_freq(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if not db.exists(args[2]):
         return None
@@ -75,8 +101,18 @@ def object_freq(db: Db, args: list[bytes], ctx: Context) -> Reply:
     raise errors.generic(_NOT_LFU)
 
 
-@command("OBJECT|IDLETIME", arity=3, flags="readonly", keys=(2, 2, 1), access="RO", group="generic", since="2.2.3",
-         summary="Tell for how many seconds a key was not used", tips="nondeterministic_output", syntax="key")
+@command(
+    "OBJECT|IDLETIME",
+    arity=3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    access="RO",
+    group="generic",
+    since="2.2.3",
+    summary="Tell for how many seconds a key was not used",
+    tips="nondeterministic_output",
+    syntax="key",
+)
 def object_idletime(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if not db.exists(args[2]):
         return None
@@ -85,8 +121,18 @@ def object_idletime(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return db.idle_ms(args[2]) // 1000
 
 
-@command("OBJECT|REFCOUNT", arity=3, flags="readonly", keys=(2, 2, 1), access="RO", group="generic", since="2.2.3",
-         summary="Tell how often Redis would share a value", tips="nondeterministic_output", syntax="key")
+@command(
+    "OBJECT|REFCOUNT",
+    arity=3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    access="RO",
+    group="generic",
+    since="2.2.3",
+    summary="Tell how often Redis would share a value",
+    tips="nondeterministic_output",
+    syntax="key",
+)
 def object_refcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if not db.exists(args[2]):
         return None
@@ -95,16 +141,31 @@ def object_refcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _SHARED_COUNT if 0 <= int(db.string(args[2]) or 0) < _SHARED_INTEGERS else 1
 
 
-@command("MEMORY", arity=-2, group="server", since="4.0.0", complexity="That of the subcommand",
-         summary="Look at what takes memory")
+@command(
+    "MEMORY",
+    arity=-2,
+    group="server",
+    since="4.0.0",
+    complexity="That of the subcommand",
+    summary="Look at what takes memory",
+)
 def memory(db: Db, args: list[bytes], ctx: Context) -> Reply:
     reply: Reply = run_subcommand(db, args, ctx)
     return reply
 
 
-@command("MEMORY|USAGE", arity=-3, flags="readonly", keys=(2, 2, 1), access="RO", group="server", since="4.0.0",
-         summary="Tell how many bytes a key takes", complexity="O(N) for N samples",
-         syntax="key [SAMPLES count:integer]")
+@command(
+    "MEMORY|USAGE",
+    arity=-3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    access="RO",
+    group="server",
+    since="4.0.0",
+    summary="Tell how many bytes a key takes",
+    complexity="O(N) for N samples",
+    syntax="key [SAMPLES count:integer]",
+)
 def memory_usage(db: Db, args: list[bytes], ctx: Context) -> Reply:
     words, samples = iter(args[3:]), _SAMPLES
     for word in words:

@@ -55,31 +55,75 @@ def _delete(db: Db, keys: list[bytes]) -> int:
     return len(gone)
 
 
-@command("DEL", arity=-2, flags="write", keys=(1, -1, 1), access="RM delete", group="generic", since="1.0.0",
-         summary="Delete keys", complexity="O(N) for N keys", spread=spread.COUNT_WRITE,
-         tips="request_policy:multi_shard response_policy:agg_sum", syntax="key...")
+@command(
+    "DEL",
+    arity=-2,
+    flags="write",
+    keys=(1, -1, 1),
+    access="RM delete",
+    group="generic",
+    since="1.0.0",
+    summary="Delete keys",
+    complexity="O(N) for N keys",
+    spread=spread.COUNT_WRITE,
+    tips="request_policy:multi_shard response_policy:agg_sum",
+    syntax="key...",
+)
 def del_(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _delete(db, args[1:])
 
 
-@command("UNLINK", arity=-2, flags="write fast", keys=(1, -1, 1), access="RM delete", group="generic", since="4.0.0",
-         summary="Delete keys, as DEL does", complexity="O(1) a key", spread=spread.COUNT_WRITE,
-         tips="request_policy:multi_shard response_policy:agg_sum", syntax="key...")
+@command(
+    "UNLINK",
+    arity=-2,
+    flags="write fast",
+    keys=(1, -1, 1),
+    access="RM delete",
+    group="generic",
+    since="4.0.0",
+    summary="Delete keys, as DEL does",
+    complexity="O(1) a key",
+    spread=spread.COUNT_WRITE,
+    tips="request_policy:multi_shard response_policy:agg_sum",
+    syntax="key...",
+)
 def unlink(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _delete(db, args[1:])
 
 
-@command("EXISTS", arity=-2, flags="readonly fast", keys=(1, -1, 1), access="RO", group="generic", since="1.0.0",
-         summary="Count how many of the keys exist", complexity="O(N) for N keys",
-         spread=spread.COUNT_READ, tips="request_policy:multi_shard response_policy:agg_sum", syntax="key...",
-         history=("3.0.3 Takes several keys",))
+@command(
+    "EXISTS",
+    arity=-2,
+    flags="readonly fast",
+    keys=(1, -1, 1),
+    access="RO",
+    group="generic",
+    since="1.0.0",
+    summary="Count how many of the keys exist",
+    complexity="O(N) for N keys",
+    spread=spread.COUNT_READ,
+    tips="request_policy:multi_shard response_policy:agg_sum",
+    syntax="key...",
+    history=("3.0.3 Takes several keys",),
+)
 def exists(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return sum(map(db.exists, args[1:]))
 
 
-@command("TOUCH", arity=-2, flags="readonly fast", keys=(1, -1, 1), access="RO", group="generic", since="3.2.1",
-         summary="Mark keys as used, and count those that exist", complexity="O(N) for N keys",
-         spread=spread.COUNT_READ, tips="request_policy:multi_shard response_policy:agg_sum", syntax="key...")
+@command(
+    "TOUCH",
+    arity=-2,
+    flags="readonly fast",
+    keys=(1, -1, 1),
+    access="RO",
+    group="generic",
+    since="3.2.1",
+    summary="Mark keys as used, and count those that exist",
+    complexity="O(N) for N keys",
+    spread=spread.COUNT_READ,
+    tips="request_policy:multi_shard response_policy:agg_sum",
+    syntax="key...",
+)
 def touch(db: Db, args: list[bytes], ctx: Context) -> Reply:
     found = list(filter(db.exists, args[1:]))
     for key in found:
@@ -87,8 +131,17 @@ def touch(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return len(found)
 
 
-@command("TYPE", arity=2, flags="readonly fast", keys=(1, 1, 1), access="RO", group="generic", since="1.0.0",
-         summary="Tell the type of a value", syntax="key")
+@command(
+    "TYPE",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO",
+    group="generic",
+    since="1.0.0",
+    summary="Tell the type of a value",
+    syntax="key",
+)
 def type_(db: Db, args: list[bytes], ctx: Context) -> Reply:
     found = db.type_of(args[1])
     return Simple(type_name(found).encode() if found else b"none")
@@ -137,36 +190,81 @@ def _expire_conditions(options: list[bytes]) -> set[bytes]:
     return found
 
 
-@command("EXPIRE", arity=-3, flags="write fast", keys=(1, 1, 1), access="RW update", group="generic", since="1.0.0",
-         summary="Let a key expire after some seconds",
-         syntax="key seconds:integer " + _CONDITION, history=_CONDITION_HISTORY)
+@command(
+    "EXPIRE",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="generic",
+    since="1.0.0",
+    summary="Let a key expire after some seconds",
+    syntax="key seconds:integer " + _CONDITION,
+    history=_CONDITION_HISTORY,
+)
 def expire(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _expire(db, args, "expire", 1000, db.now_ms)
 
 
-@command("PEXPIRE", arity=-3, flags="write fast", keys=(1, 1, 1), access="RW update", group="generic", since="2.6.0",
-         summary="Let a key expire after some milliseconds",
-         syntax="key milliseconds:integer " + _CONDITION, history=_CONDITION_HISTORY)
+@command(
+    "PEXPIRE",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="generic",
+    since="2.6.0",
+    summary="Let a key expire after some milliseconds",
+    syntax="key milliseconds:integer " + _CONDITION,
+    history=_CONDITION_HISTORY,
+)
 def pexpire(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _expire(db, args, "pexpire", 1, db.now_ms)
 
 
-@command("EXPIREAT", arity=-3, flags="write fast", keys=(1, 1, 1), access="RW update", group="generic", since="1.2.0",
-         summary="Let a key expire at a Unix time in seconds",
-         syntax="key unix-time-seconds:unix-time " + _CONDITION, history=_CONDITION_HISTORY)
+@command(
+    "EXPIREAT",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="generic",
+    since="1.2.0",
+    summary="Let a key expire at a Unix time in seconds",
+    syntax="key unix-time-seconds:unix-time " + _CONDITION,
+    history=_CONDITION_HISTORY,
+)
 def expireat(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _expire(db, args, "expireat", 1000, db.ahead_ms)
 
 
-@command("PEXPIREAT", arity=-3, flags="write fast", keys=(1, 1, 1), access="RW update", group="generic",
-         since="2.6.0", summary="Let a key expire at a Unix time in milliseconds",
-         syntax="key unix-time-milliseconds:unix-time " + _CONDITION, history=_CONDITION_HISTORY)
+@command(
+    "PEXPIREAT",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="generic",
+    since="2.6.0",
+    summary="Let a key expire at a Unix time in milliseconds",
+    syntax="key unix-time-milliseconds:unix-time " + _CONDITION,
+    history=_CONDITION_HISTORY,
+)
 def pexpireat(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _expire(db, args, "pexpireat", 1, db.ahead_ms)
 
 
-@command("PERSIST", arity=2, flags="write fast", keys=(1, 1, 1), access="RW update", group="generic", since="2.2.0",
-         summary="Let a key never expire", syntax="key")
+@command(
+    "PERSIST",
+    arity=2,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="generic",
+    since="2.2.0",
+    summary="Let a key never expire",
+    syntax="key",
+)
 def persist(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if db.expire_at_ms(args[1]) == NO_EXPIRY:
         return 0
@@ -183,28 +281,66 @@ def _time(db: Db, key: bytes, base_ms: int, unit_ms: int) -> int:
     return (at_ms - base_ms + unit_ms // 2) // unit_ms
 
 
-@command("TTL", arity=2, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="generic", since="1.0.0",
-         summary="Tell in how many seconds a key expires", tips="nondeterministic_output", syntax="key",
-         history=("2.8.0 Answers -2 for an absent key",))
+@command(
+    "TTL",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="generic",
+    since="1.0.0",
+    summary="Tell in how many seconds a key expires",
+    tips="nondeterministic_output",
+    syntax="key",
+    history=("2.8.0 Answers -2 for an absent key",),
+)
 def ttl(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _time(db, args[1], db.now_ms, 1000)
 
 
-@command("PTTL", arity=2, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="generic", since="2.6.0",
-         summary="Tell in how many milliseconds a key expires", tips="nondeterministic_output", syntax="key",
-         history=("2.8.0 Answers -2 for an absent key",))
+@command(
+    "PTTL",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="generic",
+    since="2.6.0",
+    summary="Tell in how many milliseconds a key expires",
+    tips="nondeterministic_output",
+    syntax="key",
+    history=("2.8.0 Answers -2 for an absent key",),
+)
 def pttl(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _time(db, args[1], db.now_ms, 1)
 
 
-@command("EXPIRETIME", arity=2, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="generic",
-         since="7.0.0", summary="Tell the Unix time in seconds at which a key expires", syntax="key")
+@command(
+    "EXPIRETIME",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="generic",
+    since="7.0.0",
+    summary="Tell the Unix time in seconds at which a key expires",
+    syntax="key",
+)
 def expiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _time(db, args[1], db.ahead_ms, 1000)
 
 
-@command("PEXPIRETIME", arity=2, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="generic",
-         since="7.0.0", summary="Tell the Unix time in milliseconds at which a key expires", syntax="key")
+@command(
+    "PEXPIRETIME",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="generic",
+    since="7.0.0",
+    summary="Tell the Unix time in milliseconds at which a key expires",
+    syntax="key",
+)
 def pexpiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _time(db, args[1], db.ahead_ms, 1)
 
@@ -212,26 +348,50 @@ def pexpiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
 # --- the whole keyspace ---
 
 
-@command("RANDOMKEY", arity=1, flags="readonly", group="generic", since="1.0.0",
-         summary="Pick a key at random", spread=spread.RANDOMKEY,
-         tips="request_policy:all_shards nondeterministic_output")
+@command(
+    "RANDOMKEY",
+    arity=1,
+    flags="readonly",
+    group="generic",
+    since="1.0.0",
+    summary="Pick a key at random",
+    spread=spread.RANDOMKEY,
+    tips="request_policy:all_shards nondeterministic_output",
+)
 def randomkey(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return db.keys.random(ctx.rng)
 
 
-@command("KEYS", arity=2, flags="readonly", group="generic", since="1.0.0", categories="dangerous",
-         summary="List the keys that match a pattern", spread=spread.KEYS, complexity="O(N) for N keys in all",
-         tips="request_policy:all_shards nondeterministic_output_order", syntax="pattern")
+@command(
+    "KEYS",
+    arity=2,
+    flags="readonly",
+    group="generic",
+    since="1.0.0",
+    categories="dangerous",
+    summary="List the keys that match a pattern",
+    spread=spread.KEYS,
+    complexity="O(N) for N keys in all",
+    tips="request_policy:all_shards nondeterministic_output_order",
+    syntax="pattern",
+)
 def keys(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return list(filter(key_matcher(args[1]), db.keys))
 
 
-@command("SCAN", arity=-2, flags="readonly", group="generic", since="2.8.0",
-         summary="Walk through the keys, some at a time", spread=spread.SCAN,
-         complexity="O(1) for a call, O(N) to walk through N keys",
-         tips="nondeterministic_output request_policy:special",
-         syntax="cursor:integer [MATCH pattern] [COUNT count:integer] [TYPE type@6.0.0]",
-         history=("6.0.0 Takes `TYPE`",))
+@command(
+    "SCAN",
+    arity=-2,
+    flags="readonly",
+    group="generic",
+    since="2.8.0",
+    summary="Walk through the keys, some at a time",
+    spread=spread.SCAN,
+    complexity="O(1) for a call, O(N) to walk through N keys",
+    tips="nondeterministic_output request_policy:special",
+    syntax="cursor:integer [MATCH pattern] [COUNT count:integer] [TYPE type@6.0.0]",
+    history=("6.0.0 Takes `TYPE`",),
+)
 def scan(db: Db, args: list[bytes], ctx: Context) -> Reply:
     cursor = scan_cursor(args[1])
     options = scan_options(args, 2, of_keys=True)
@@ -243,9 +403,17 @@ def scan(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return [b"%d" % next_cursor, found]
 
 
-@command("DBSIZE", arity=1, flags="readonly fast", group="server", since="1.0.0", categories="keyspace",
-         summary="Count the keys", spread=spread.DBSIZE,
-         tips="request_policy:all_shards response_policy:agg_sum")
+@command(
+    "DBSIZE",
+    arity=1,
+    flags="readonly fast",
+    group="server",
+    since="1.0.0",
+    categories="keyspace",
+    summary="Count the keys",
+    spread=spread.DBSIZE,
+    tips="request_policy:all_shards response_policy:agg_sum",
+)
 def dbsize(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return len(db.keys)
 
@@ -259,20 +427,40 @@ def _check_flush(args: list[bytes]) -> None:
         raise errors.syntax()
 
 
-@command("FLUSHALL", arity=-1, flags="write", group="server", since="1.0.0", categories="keyspace dangerous",
-         summary="Delete all keys of all databases", spread=spread.FLUSH, complexity="O(N) for N keys",
-         tips="request_policy:all_shards response_policy:all_succeeded", syntax=_FLUSH_SYNTAX,
-         history=_FLUSH_HISTORY)
+@command(
+    "FLUSHALL",
+    arity=-1,
+    flags="write",
+    group="server",
+    since="1.0.0",
+    categories="keyspace dangerous",
+    summary="Delete all keys of all databases",
+    spread=spread.FLUSH,
+    complexity="O(N) for N keys",
+    tips="request_policy:all_shards response_policy:all_succeeded",
+    syntax=_FLUSH_SYNTAX,
+    history=_FLUSH_HISTORY,
+)
 def flushall(db: Db, args: list[bytes], ctx: Context) -> Reply:
     _check_flush(args)
     db.flush_all()
     return OK
 
 
-@command("FLUSHDB", arity=-1, flags="write", group="server", since="1.0.0", categories="keyspace dangerous",
-         summary="Delete all keys of the database", spread=spread.FLUSH, complexity="O(N) for N keys",
-         tips="request_policy:all_shards response_policy:all_succeeded", syntax=_FLUSH_SYNTAX,
-         history=_FLUSH_HISTORY)
+@command(
+    "FLUSHDB",
+    arity=-1,
+    flags="write",
+    group="server",
+    since="1.0.0",
+    categories="keyspace dangerous",
+    summary="Delete all keys of the database",
+    spread=spread.FLUSH,
+    complexity="O(N) for N keys",
+    tips="request_policy:all_shards response_policy:all_succeeded",
+    syntax=_FLUSH_SYNTAX,
+    history=_FLUSH_HISTORY,
+)
 def flushdb(db: Db, args: list[bytes], ctx: Context) -> Reply:
     _check_flush(args)
     db.flush()

@@ -84,30 +84,70 @@ def move(db: Db, source: bytes, target: bytes, *, from_left: bool, to_left: bool
     return item
 
 
-@command("LPUSH", arity=-3, flags="write denyoom fast", keys=(1, 1, 1), access="RW insert", group="list", since="1.0.0",
-         summary="Add elements to the beginning of a list", complexity="O(1) an element", syntax="key element...",
-         history=("2.4.0 Takes several elements",))
+@command(
+    "LPUSH",
+    arity=-3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW insert",
+    group="list",
+    since="1.0.0",
+    summary="Add elements to the beginning of a list",
+    complexity="O(1) an element",
+    syntax="key element...",
+    history=("2.4.0 Takes several elements",),
+)
 def lpush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return push(db, args[1], args[2:], left=True)
 
 
-@command("RPUSH", arity=-3, flags="write denyoom fast", keys=(1, 1, 1), access="RW insert", group="list", since="1.0.0",
-         summary="Add elements to the end of a list", complexity="O(1) an element", syntax="key element...",
-         history=("2.4.0 Takes several elements",))
+@command(
+    "RPUSH",
+    arity=-3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW insert",
+    group="list",
+    since="1.0.0",
+    summary="Add elements to the end of a list",
+    complexity="O(1) an element",
+    syntax="key element...",
+    history=("2.4.0 Takes several elements",),
+)
 def rpush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return push(db, args[1], args[2:], left=False)
 
 
-@command("LPUSHX", arity=-3, flags="write denyoom fast", keys=(1, 1, 1), access="RW insert", group="list",
-         since="2.2.0", summary="Add elements to the beginning of a list that exists", complexity="O(1) an element",
-         syntax="key element...", history=("4.0.0 Takes several elements",))
+@command(
+    "LPUSHX",
+    arity=-3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW insert",
+    group="list",
+    since="2.2.0",
+    summary="Add elements to the beginning of a list that exists",
+    complexity="O(1) an element",
+    syntax="key element...",
+    history=("4.0.0 Takes several elements",),
+)
 def lpushx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return push(db, args[1], args[2:], left=True) if db.exists(args[1]) else 0
 
 
-@command("RPUSHX", arity=-3, flags="write denyoom fast", keys=(1, 1, 1), access="RW insert", group="list",
-         since="2.2.0", summary="Add elements to the end of a list that exists", complexity="O(1) an element",
-         syntax="key element...", history=("4.0.0 Takes several elements",))
+@command(
+    "RPUSHX",
+    arity=-3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW insert",
+    group="list",
+    since="2.2.0",
+    summary="Add elements to the end of a list that exists",
+    complexity="O(1) an element",
+    syntax="key element...",
+    history=("4.0.0 Takes several elements",),
+)
 def rpushx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return push(db, args[1], args[2:], left=False) if db.exists(args[1]) else 0
 
@@ -125,16 +165,36 @@ def _pop(db: Db, args: list[bytes], name: str, *, left: bool) -> Reply:
     return NULL_ARRAY if found is None else found
 
 
-@command("LPOP", arity=-2, flags="write fast", keys=(1, 1, 1), access="RW access delete", group="list", since="1.0.0",
-         summary="Take elements from the beginning of a list", complexity="O(N) for N elements returned",
-         syntax="key [count:integer@6.2.0]", history=("6.2.0 Takes `count`",))
+@command(
+    "LPOP",
+    arity=-2,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW access delete",
+    group="list",
+    since="1.0.0",
+    summary="Take elements from the beginning of a list",
+    complexity="O(N) for N elements returned",
+    syntax="key [count:integer@6.2.0]",
+    history=("6.2.0 Takes `count`",),
+)
 def lpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop(db, args, "lpop", left=True)
 
 
-@command("RPOP", arity=-2, flags="write fast", keys=(1, 1, 1), access="RW access delete", group="list", since="1.0.0",
-         summary="Take elements from the end of a list", complexity="O(N) for N elements returned",
-         syntax="key [count:integer@6.2.0]", history=("6.2.0 Takes `count`",))
+@command(
+    "RPOP",
+    arity=-2,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW access delete",
+    group="list",
+    since="1.0.0",
+    summary="Take elements from the end of a list",
+    complexity="O(N) for N elements returned",
+    syntax="key [count:integer@6.2.0]",
+    history=("6.2.0 Takes `count`",),
+)
 def rpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop(db, args, "rpop", left=False)
 
@@ -159,25 +219,48 @@ def pop_first(db: Db, args: Sequence[bytes]) -> Reply:
     return NULL_ARRAY
 
 
-@command("LMPOP", arity=-4, flags="write movablekeys", group="list", since="7.0.0",
-         key_specs=(counted_keys(1, "RW access delete"),),
-         summary="Take elements from the first of several lists that there is",
-         complexity="O(N+M) for N keys and M elements returned",
-         syntax="numkeys:integer key... (where: LEFT | RIGHT) [COUNT count:integer]")
+@command(
+    "LMPOP",
+    arity=-4,
+    flags="write movablekeys",
+    group="list",
+    since="7.0.0",
+    key_specs=(counted_keys(1, "RW access delete"),),
+    summary="Take elements from the first of several lists that there is",
+    complexity="O(N+M) for N keys and M elements returned",
+    syntax="numkeys:integer key... (where: LEFT | RIGHT) [COUNT count:integer]",
+)
 def lmpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return pop_first(db, args[1:])
 
 
-@command("LMOVE", arity=5, flags="write denyoom", keys=(1, 2, 1), key_specs=(_SOURCE, _TARGET), group="list",
-         since="6.2.0", summary="Move an element from one list to another",
-         syntax="source:key#0 destination:key#1 (wherefrom: LEFT | RIGHT) (whereto: LEFT | RIGHT)")
+@command(
+    "LMOVE",
+    arity=5,
+    flags="write denyoom",
+    keys=(1, 2, 1),
+    key_specs=(_SOURCE, _TARGET),
+    group="list",
+    since="6.2.0",
+    summary="Move an element from one list to another",
+    syntax="source:key#0 destination:key#1 (wherefrom: LEFT | RIGHT) (whereto: LEFT | RIGHT)",
+)
 def lmove(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return move(db, args[1], args[2], from_left=is_left(args[3]), to_left=is_left(args[4]))
 
 
-@command("RPOPLPUSH", arity=3, flags="write denyoom", keys=(1, 2, 1), key_specs=(_SOURCE, _TARGET), group="list",
-         since="1.2.0", summary="Move the last element of a list to the beginning of another",
-         syntax="source:key#0 destination:key#1", deprecated="6.2.0 `LMOVE` with `RIGHT` and `LEFT`")
+@command(
+    "RPOPLPUSH",
+    arity=3,
+    flags="write denyoom",
+    keys=(1, 2, 1),
+    key_specs=(_SOURCE, _TARGET),
+    group="list",
+    since="1.2.0",
+    summary="Move the last element of a list to the beginning of another",
+    syntax="source:key#0 destination:key#1",
+    deprecated="6.2.0 `LMOVE` with `RIGHT` and `LEFT`",
+)
 def rpoplpush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return move(db, args[1], args[2], from_left=False, to_left=True)
 
@@ -193,24 +276,52 @@ def _range(start: int, stop: int, length: int) -> tuple[int, int]:
     return (start, end) if start < end else (0, 0)
 
 
-@command("LLEN", arity=2, flags="readonly fast", keys=(1, 1, 1), access="RO", group="list", since="1.0.0",
-         summary="Count the elements of a list", syntax="key")
+@command(
+    "LLEN",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO",
+    group="list",
+    since="1.0.0",
+    summary="Count the elements of a list",
+    syntax="key",
+)
 def llen(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(ListValue, args[1])
     return 0 if value is None else len(value)
 
 
-@command("LRANGE", arity=4, flags="readonly", keys=(1, 1, 1), access="RO access", group="list", since="1.0.0",
-         summary="Read a part of a list", complexity="O(S+N) for N elements returned; S is the logarithm of all",
-         syntax="key start:integer stop:integer")
+@command(
+    "LRANGE",
+    arity=4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="list",
+    since="1.0.0",
+    summary="Read a part of a list",
+    complexity="O(S+N) for N elements returned; S is the logarithm of all",
+    syntax="key start:integer stop:integer",
+)
 def lrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     start, stop = integer(args[2]), integer(args[3])
     value = db.collection(ListValue, args[1])
     return [] if value is None else value.slice(*_range(start, stop, len(value)))
 
 
-@command("LINDEX", arity=3, flags="readonly", keys=(1, 1, 1), access="RO access", group="list", since="1.0.0",
-         summary="Read an element of a list", complexity="O(N)", syntax="key index:integer")
+@command(
+    "LINDEX",
+    arity=3,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="list",
+    since="1.0.0",
+    summary="Read an element of a list",
+    complexity="O(N)",
+    syntax="key index:integer",
+)
 def lindex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(ListValue, args[1])
     if value is None:
@@ -227,8 +338,18 @@ def _place(text: bytes, length: int) -> int | None:
     return index if 0 <= index < length else None
 
 
-@command("LSET", arity=4, flags="write denyoom", keys=(1, 1, 1), access="RW update", group="list", since="1.0.0",
-         summary="Replace an element of a list", complexity="O(N)", syntax="key index:integer element")
+@command(
+    "LSET",
+    arity=4,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="list",
+    since="1.0.0",
+    summary="Replace an element of a list",
+    complexity="O(N)",
+    syntax="key index:integer element",
+)
 def lset(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(ListValue, args[1])
     if value is None:
@@ -241,9 +362,18 @@ def lset(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK
 
 
-@command("LTRIM", arity=4, flags="write", keys=(1, 1, 1), access="RW delete", group="list", since="1.0.0",
-         summary="Remove all of a list but a part", complexity="O(N) for N elements removed",
-         syntax="key start:integer stop:integer")
+@command(
+    "LTRIM",
+    arity=4,
+    flags="write",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="list",
+    since="1.0.0",
+    summary="Remove all of a list but a part",
+    complexity="O(N) for N elements removed",
+    syntax="key start:integer stop:integer",
+)
 def ltrim(db: Db, args: list[bytes], ctx: Context) -> Reply:
     start, stop = integer(args[2]), integer(args[3])
     value = db.collection(ListValue, args[1])
@@ -257,9 +387,18 @@ def ltrim(db: Db, args: list[bytes], ctx: Context) -> Reply:
 # --- elements with a value ---
 
 
-@command("LINSERT", arity=5, flags="write denyoom", keys=(1, 1, 1), access="RW insert", group="list", since="2.2.0",
-         summary="Add an element before or behind another one", complexity="O(N) for N elements before that",
-         syntax="key (where: BEFORE | AFTER) pivot element")
+@command(
+    "LINSERT",
+    arity=5,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    access="RW insert",
+    group="list",
+    since="2.2.0",
+    summary="Add an element before or behind another one",
+    complexity="O(N) for N elements before that",
+    syntax="key (where: BEFORE | AFTER) pivot element",
+)
 def linsert(db: Db, args: list[bytes], ctx: Context) -> Reply:
     where = args[2].upper()
     if where not in (b"BEFORE", b"AFTER"):
@@ -275,9 +414,18 @@ def linsert(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return len(value)
 
 
-@command("LREM", arity=4, flags="write", keys=(1, 1, 1), access="RW delete", group="list", since="1.0.0",
-         summary="Remove elements that have a value", complexity="O(N+M) for N elements of which M are removed",
-         syntax="key count:integer element")
+@command(
+    "LREM",
+    arity=4,
+    flags="write",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="list",
+    since="1.0.0",
+    summary="Remove elements that have a value",
+    complexity="O(N+M) for N elements of which M are removed",
+    syntax="key count:integer element",
+)
 def lrem(db: Db, args: list[bytes], ctx: Context) -> Reply:
     count = integer(args[2])
     value = db.collection(ListValue, args[1])
@@ -291,9 +439,18 @@ def lrem(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return len(positions)
 
 
-@command("LPOS", arity=-3, flags="readonly", keys=(1, 1, 1), access="RO access", group="list", since="6.0.6",
-         summary="Find where an element is in a list", complexity="O(N)",
-         syntax="key element [RANK rank:integer] [COUNT num-matches:integer] [MAXLEN len:integer]")
+@command(
+    "LPOS",
+    arity=-3,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="list",
+    since="6.0.6",
+    summary="Find where an element is in a list",
+    complexity="O(N)",
+    syntax="key element [RANK rank:integer] [COUNT num-matches:integer] [MAXLEN len:integer]",
+)
 def lpos(db: Db, args: list[bytes], ctx: Context) -> Reply:
     rank, count, length_max = _lpos_options(args[3:])
     value = db.collection(ListValue, args[1])

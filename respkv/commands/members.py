@@ -33,7 +33,9 @@ class ScanOptions:
 
 
 def scan_options(args: list[bytes], start: int, *, of_keys: bool = False, without: bytes = b"") -> ScanOptions:
-    """COUNT and MATCH, and TYPE of SCAN itself, from `start` on. `without`: the word for names alone. Raises RespError.
+    """Parses COUNT, MATCH and (for SCAN) TYPE from `args[start:]`. Raises RespError.
+
+    `without` is the option that omits the values, such as NOVALUES.
     """
     options = ScanOptions()
     words = iter(args[start:])

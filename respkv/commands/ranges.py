@@ -17,9 +17,18 @@ _RANGE_COMPLEXITY = "O(N) for N bytes returned"
 _CELL_BYTES = 4  # of Redis's table, which decides how long the strings of LCS may be
 
 
-@command("GETRANGE", arity=4, flags="readonly", keys=(1, 1, 1), access="RO access", group="string", since="2.4.0",
-         summary="Read part of a string", complexity=_RANGE_COMPLEXITY,
-         syntax="key start:integer end:integer")
+@command(
+    "GETRANGE",
+    arity=4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="string",
+    since="2.4.0",
+    summary="Read part of a string",
+    complexity=_RANGE_COMPLEXITY,
+    syntax="key start:integer end:integer",
+)
 def getrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     start, end = integer(args[2]), integer(args[3])
     if start < 0 or end < 0:
@@ -31,16 +40,35 @@ def getrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return db.string_part(args[1], start, end + 1)
 
 
-@command("SUBSTR", arity=4, flags="readonly", keys=(1, 1, 1), access="RO access", group="string", since="1.0.0",
-         summary="Read part of a string", complexity=_RANGE_COMPLEXITY,
-         syntax="key start:integer end:integer", deprecated="2.0.0 `GETRANGE`")
+@command(
+    "SUBSTR",
+    arity=4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="string",
+    since="1.0.0",
+    summary="Read part of a string",
+    complexity=_RANGE_COMPLEXITY,
+    syntax="key start:integer end:integer",
+    deprecated="2.0.0 `GETRANGE`",
+)
 def substr(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return getrange(db, args, ctx)
 
 
-@command("SETRANGE", arity=4, flags="write denyoom", keys=(1, 1, 1), access="RW update", group="string", since="2.2.0",
-         summary="Replace some bytes of a string", complexity="O(1) for a short part, else O(M) for its M bytes",
-         syntax="key offset:integer value")
+@command(
+    "SETRANGE",
+    arity=4,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="string",
+    since="2.2.0",
+    summary="Replace some bytes of a string",
+    complexity="O(1) for a short part, else O(M) for its M bytes",
+    syntax="key offset:integer value",
+)
 def setrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key, offset, part = args[1], integer(args[2]), args[3]
     if offset < 0:
@@ -95,9 +123,18 @@ def _lcs_string(db: Db, key: bytes) -> bytes:
         raise errors.generic("The specified keys must contain string values") from None
 
 
-@command("LCS", arity=-3, flags="readonly", keys=(1, 2, 1), access="RO access", group="string", since="7.0.0",
-         summary="Find the longest common subsequence of two strings", complexity="O(N*M) for strings of N and M bytes",
-         syntax="key1:key key2:key [LEN] [IDX] [MINMATCHLEN len:integer] [WITHMATCHLEN]")
+@command(
+    "LCS",
+    arity=-3,
+    flags="readonly",
+    keys=(1, 2, 1),
+    access="RO access",
+    group="string",
+    since="7.0.0",
+    summary="Find the longest common subsequence of two strings",
+    complexity="O(N*M) for strings of N and M bytes",
+    syntax="key1:key key2:key [LEN] [IDX] [MINMATCHLEN len:integer] [WITHMATCHLEN]",
+)
 def lcs(db: Db, args: list[bytes], ctx: Context) -> Reply:
     first, second = _lcs_string(db, args[1]), _lcs_string(db, args[2])
     options = _lcs_options(args)

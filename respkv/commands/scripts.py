@@ -33,61 +33,139 @@ def _run(db: Db, args: list[bytes], ctx: Context, name_of: Callable[[bytes], byt
     return ctx.scripts.run(db, name_of(args[1]), args[3 : 3 + count], args[3 + count :], reads=reads)
 
 
-@command("EVAL", arity=-3, flags=_FLAGS, key_specs=(replace(_KEYS[0], notes=_NOTES),), group="scripting",
-         since="2.6.0", summary="Run a script", complexity=_COMPLEXITY, syntax="script " + _SYNTAX)
+@command(
+    "EVAL",
+    arity=-3,
+    flags=_FLAGS,
+    key_specs=(replace(_KEYS[0], notes=_NOTES),),
+    group="scripting",
+    since="2.6.0",
+    summary="Run a script",
+    complexity=_COMPLEXITY,
+    syntax="script " + _SYNTAX,
+)
 def eval_(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _run(db, args, ctx, partial(ctx.scripts.add, tells=True), reads=False)
 
 
-@command("EVALSHA", arity=-3, flags=_FLAGS, key_specs=_KEYS, group="scripting", since="2.6.0",
-         summary="Run a script that is known by its SHA-1", complexity=_COMPLEXITY, syntax="sha1 " + _SYNTAX)
+@command(
+    "EVALSHA",
+    arity=-3,
+    flags=_FLAGS,
+    key_specs=_KEYS,
+    group="scripting",
+    since="2.6.0",
+    summary="Run a script that is known by its SHA-1",
+    complexity=_COMPLEXITY,
+    syntax="sha1 " + _SYNTAX,
+)
 def evalsha(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _run(db, args, ctx, ctx.scripts.find, reads=False)
 
 
-@command("EVAL_RO", arity=-3, flags="readonly " + _FLAGS, key_specs=(replace(_READ_KEYS[0], notes=_NOTES),),
-         group="scripting", since="7.0.0", summary="Run a script that only reads", complexity=_COMPLEXITY,
-         syntax="script " + _SYNTAX)
+@command(
+    "EVAL_RO",
+    arity=-3,
+    flags="readonly " + _FLAGS,
+    key_specs=(replace(_READ_KEYS[0], notes=_NOTES),),
+    group="scripting",
+    since="7.0.0",
+    summary="Run a script that only reads",
+    complexity=_COMPLEXITY,
+    syntax="script " + _SYNTAX,
+)
 def eval_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _run(db, args, ctx, ctx.scripts.compile, reads=True)
 
 
-@command("EVALSHA_RO", arity=-3, flags="readonly " + _FLAGS, key_specs=_READ_KEYS, group="scripting", since="7.0.0",
-         summary="Run a script that is known by its SHA-1 and only reads",
-         complexity=_COMPLEXITY, syntax="sha1 " + _SYNTAX)
+@command(
+    "EVALSHA_RO",
+    arity=-3,
+    flags="readonly " + _FLAGS,
+    key_specs=_READ_KEYS,
+    group="scripting",
+    since="7.0.0",
+    summary="Run a script that is known by its SHA-1 and only reads",
+    complexity=_COMPLEXITY,
+    syntax="sha1 " + _SYNTAX,
+)
 def evalsha_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _run(db, args, ctx, ctx.scripts.find, reads=True)
 
 
-@command("SCRIPT", arity=-2, group="scripting", group_category=False, since="2.6.0",
-         summary="Keep scripts, and end them", complexity="That of the subcommand")
+@command(
+    "SCRIPT",
+    arity=-2,
+    group="scripting",
+    group_category=False,
+    since="2.6.0",
+    summary="Keep scripts, and end them",
+    complexity="That of the subcommand",
+)
 def script(db: Db, args: list[bytes], ctx: Context) -> Reply:
     reply: Reply = run_subcommand(db, args, ctx)
     return reply
 
 
-@command("SCRIPT|LOAD", arity=3, flags="noscript stale", group="scripting", since="2.6.0", spread=spread.EVERYWHERE,
-         summary="Keep a script for EVALSHA", complexity="O(N) for N bytes", syntax="script", tips=_TIPS)
+@command(
+    "SCRIPT|LOAD",
+    arity=3,
+    flags="noscript stale",
+    group="scripting",
+    since="2.6.0",
+    spread=spread.EVERYWHERE,
+    summary="Keep a script for EVALSHA",
+    complexity="O(N) for N bytes",
+    syntax="script",
+    tips=_TIPS,
+)
 def script_load(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return ctx.scripts.add(args[2])
 
 
-@command("SCRIPT|EXISTS", arity=-3, flags="noscript", group="scripting", since="2.6.0", spread=spread.IN_ALL,
-         summary="Tell which scripts are known", complexity="O(N) for N scripts", syntax="sha1...",
-         tips="request_policy:all_shards response_policy:agg_logical_and")
+@command(
+    "SCRIPT|EXISTS",
+    arity=-3,
+    flags="noscript",
+    group="scripting",
+    since="2.6.0",
+    spread=spread.IN_ALL,
+    summary="Tell which scripts are known",
+    complexity="O(N) for N scripts",
+    syntax="sha1...",
+    tips="request_policy:all_shards response_policy:agg_logical_and",
+)
 def script_exists(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return [int(ctx.scripts.knows(sha)) for sha in args[2:]]
 
 
-@command("SCRIPT|SHOW", arity=3, flags="noscript", group="scripting", since="8.0.0", spread=spread.ONE_SUCCEEDS,
-         summary="Tell the text of a script that is known by its SHA-1", syntax="sha1")
+@command(
+    "SCRIPT|SHOW",
+    arity=3,
+    flags="noscript",
+    group="scripting",
+    since="8.0.0",
+    spread=spread.ONE_SUCCEEDS,
+    summary="Tell the text of a script that is known by its SHA-1",
+    syntax="sha1",
+)
 def script_show(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return ctx.scripts.text(args[2])
 
 
-@command("SCRIPT|FLUSH", arity=-2, flags="noscript", group="scripting", since="2.6.0", spread=spread.EVERYWHERE,
-         summary="Forget all scripts", complexity="O(N) for N scripts", syntax="[async: ASYNC | SYNC]@6.2.0",
-         history=("6.2.0 Takes `ASYNC` and `SYNC`",), tips=_TIPS)
+@command(
+    "SCRIPT|FLUSH",
+    arity=-2,
+    flags="noscript",
+    group="scripting",
+    since="2.6.0",
+    spread=spread.EVERYWHERE,
+    summary="Forget all scripts",
+    complexity="O(N) for N scripts",
+    syntax="[async: ASYNC | SYNC]@6.2.0",
+    history=("6.2.0 Takes `ASYNC` and `SYNC`",),
+    tips=_TIPS,
+)
 def script_flush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if len(args) > 3 or (len(args) == 3 and args[2].upper() not in (b"ASYNC", b"SYNC")):
         raise errors.generic("SCRIPT FLUSH only support SYNC|ASYNC option")
@@ -95,9 +173,16 @@ def script_flush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK
 
 
-@command("SCRIPT|KILL", arity=2, flags="noscript allow_busy", group="scripting", since="2.6.0",
-         spread=spread.ONE_SUCCEEDS, summary="End the script that is running; nothing of it is kept",
-         tips="request_policy:all_shards response_policy:one_succeeded")
+@command(
+    "SCRIPT|KILL",
+    arity=2,
+    flags="noscript allow_busy",
+    group="scripting",
+    since="2.6.0",
+    spread=spread.ONE_SUCCEEDS,
+    summary="End the script that is running; nothing of it is kept",
+    tips="request_policy:all_shards response_policy:one_succeeded",
+)
 def script_kill(db: Db, args: list[bytes], ctx: Context) -> Reply:
     ctx.scripts.kill(is_function=False)
     return OK

@@ -19,9 +19,19 @@ from respkv.reply import OrderedSet, Reply
 # --- one set ---
 
 
-@command("SADD", arity=-3, flags="write denyoom fast", keys=(1, 1, 1), access="RW insert", group="set", since="1.0.0",
-         summary="Add members to a set", complexity="O(1) a member", syntax="key member...",
-         history=("2.4.0 Takes several members",))
+@command(
+    "SADD",
+    arity=-3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW insert",
+    group="set",
+    since="1.0.0",
+    summary="Add members to a set",
+    complexity="O(1) a member",
+    syntax="key member...",
+    history=("2.4.0 Takes several members",),
+)
 def sadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     added = sum(map(db.changing(SetValue, args[1]).put, args[2:], repeat(True)))
     if added:
@@ -29,9 +39,19 @@ def sadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return added
 
 
-@command("SREM", arity=-3, flags="write fast", keys=(1, 1, 1), access="RW delete", group="set", since="1.0.0",
-         summary="Remove members of a set", complexity="O(N) for N members", syntax="key member...",
-         history=("2.4.0 Takes several members",))
+@command(
+    "SREM",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="set",
+    since="1.0.0",
+    summary="Remove members of a set",
+    complexity="O(N) for N members",
+    syntax="key member...",
+    history=("2.4.0 Takes several members",),
+)
 def srem(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(SetValue, args[1])
     removed = 0 if value is None else sum([value.pop(member) is not None for member in args[2:]])
@@ -40,40 +60,87 @@ def srem(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return removed
 
 
-@command("SMEMBERS", arity=2, flags="readonly", keys=(1, 1, 1), access="RO access", group="set", since="1.0.0",
-         summary="List the members of a set", complexity="O(N) for N members", tips="nondeterministic_output_order",
-         syntax="key")
+@command(
+    "SMEMBERS",
+    arity=2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="set",
+    since="1.0.0",
+    summary="List the members of a set",
+    complexity="O(N) for N members",
+    tips="nondeterministic_output_order",
+    syntax="key",
+)
 def smembers(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(SetValue, args[1])
     return OrderedSet(() if value is None else value.fields())
 
 
-@command("SISMEMBER", arity=3, flags="readonly fast", keys=(1, 1, 1), access="RO", group="set", since="1.0.0",
-         summary="Tell whether something is a member of a set", syntax="key member")
+@command(
+    "SISMEMBER",
+    arity=3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO",
+    group="set",
+    since="1.0.0",
+    summary="Tell whether something is a member of a set",
+    syntax="key member",
+)
 def sismember(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(SetValue, args[1])
     return int(value is not None and args[2] in value)
 
 
-@command("SMISMEMBER", arity=-3, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="set",
-         since="6.2.0", summary="Tell of several things whether they are members of a set",
-         complexity="O(N) for N members", syntax="key member...")
+@command(
+    "SMISMEMBER",
+    arity=-3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="set",
+    since="6.2.0",
+    summary="Tell of several things whether they are members of a set",
+    complexity="O(N) for N members",
+    syntax="key member...",
+)
 def smismember(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(SetValue, args[1])
     return [int(value is not None and member in value) for member in args[2:]]
 
 
-@command("SCARD", arity=2, flags="readonly fast", keys=(1, 1, 1), access="RO", group="set", since="1.0.0",
-         summary="Count the members of a set", syntax="key")
+@command(
+    "SCARD",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO",
+    group="set",
+    since="1.0.0",
+    summary="Count the members of a set",
+    syntax="key",
+)
 def scard(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(SetValue, args[1])
     return 0 if value is None else len(value)
 
 
-@command("SPOP", arity=-2, flags="write fast", keys=(1, 1, 1), access="RW access delete", group="set", since="1.0.0",
-         summary="Remove members of a set at random, and return them",
-         complexity="O(1) without a number, else O(N) for N members", tips="nondeterministic_output",
-         syntax="key [count:integer@3.2.0]", history=("3.2.0 Takes a number of members",))
+@command(
+    "SPOP",
+    arity=-2,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW access delete",
+    group="set",
+    since="1.0.0",
+    summary="Remove members of a set at random, and return them",
+    complexity="O(1) without a number, else O(N) for N members",
+    tips="nondeterministic_output",
+    syntax="key [count:integer@3.2.0]",
+    history=("3.2.0 Takes a number of members",),
+)
 def spop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if len(args) > 3:
         raise errors.syntax()
@@ -92,28 +159,55 @@ def spop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OrderedSet(found)
 
 
-@command("SRANDMEMBER", arity=-2, flags="readonly", keys=(1, 1, 1), access="RO access", group="set", since="1.0.0",
-         summary="Pick members of a set at random",
-         complexity="O(1) without a number, else O(N) for N members", tips="nondeterministic_output",
-         syntax="key [count:integer@2.6.0]", history=("2.6.0 Takes a number of members",))
+@command(
+    "SRANDMEMBER",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="set",
+    since="1.0.0",
+    summary="Pick members of a set at random",
+    complexity="O(1) without a number, else O(N) for N members",
+    tips="nondeterministic_output",
+    syntax="key [count:integer@2.6.0]",
+    history=("2.6.0 Takes a number of members",),
+)
 def srandmember(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if len(args) > 3:
         raise errors.syntax()
     return random_members(db, SetValue, args, ctx)
 
 
-@command("SSCAN", arity=-3, flags="readonly", keys=(1, 1, 1), access="RO access", group="set", since="2.8.0",
-         summary="Walk through a set, some members at a time",
-         complexity="O(1) for a call, O(N) to walk through N members", tips="nondeterministic_output",
-         syntax="key cursor:integer [MATCH pattern] [COUNT count:integer]")
+@command(
+    "SSCAN",
+    arity=-3,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="set",
+    since="2.8.0",
+    summary="Walk through a set, some members at a time",
+    complexity="O(1) for a call, O(N) to walk through N members",
+    tips="nondeterministic_output",
+    syntax="key cursor:integer [MATCH pattern] [COUNT count:integer]",
+)
 def sscan(db: Db, args: list[bytes], ctx: Context) -> Reply:
     cursor, found = scan_members(db, SetValue, args)
     return [cursor, [member for member, *_ in found]]
 
 
-@command("SMOVE", arity=4, flags="write fast", keys=(1, 2, 1), group="set", since="1.0.0",
-         key_specs=(KeySpec(1, 0, 1, ("RW", "access", "delete")), KeySpec(2, 0, 1, ("RW", "insert"))),
-         summary="Move a member from one set to another", syntax="source:key destination:key#1 member")
+@command(
+    "SMOVE",
+    arity=4,
+    flags="write fast",
+    keys=(1, 2, 1),
+    group="set",
+    since="1.0.0",
+    key_specs=(KeySpec(1, 0, 1, ("RW", "access", "delete")), KeySpec(2, 0, 1, ("RW", "insert"))),
+    summary="Move a member from one set to another",
+    syntax="source:key destination:key#1 member",
+)
 def smove(db: Db, args: list[bytes], ctx: Context) -> Reply:
     source_key, target_key, member = args[1:]
     source = db.collection(SetValue, source_key)
@@ -177,22 +271,50 @@ _COMMON_COMPLEXITY = "O(N*M) for M sets of which the smallest has N members"
 _ALL_COMPLEXITY = "O(N) for N members in all"
 
 
-@command("SINTER", arity=-2, flags="readonly", keys=(1, -1, 1), access="RO access", group="set", since="1.0.0",
-         summary="List what several sets have in common", complexity=_COMMON_COMPLEXITY, tips=_ORDER, syntax="key...")
+@command(
+    "SINTER",
+    arity=-2,
+    flags="readonly",
+    keys=(1, -1, 1),
+    access="RO access",
+    group="set",
+    since="1.0.0",
+    summary="List what several sets have in common",
+    complexity=_COMMON_COMPLEXITY,
+    tips=_ORDER,
+    syntax="key...",
+)
 def sinter(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OrderedSet(_common(db, args[1:]))
 
 
-@command("SINTERSTORE", arity=-3, flags="write denyoom", keys=(1, -1, 1), group="set", since="1.0.0",
-         key_specs=(KeySpec(1, 0, 1, ("RW", "update")), _SOURCES), complexity=_COMMON_COMPLEXITY,
-         summary="Store what several sets have in common", syntax="destination:key key#1...")
+@command(
+    "SINTERSTORE",
+    arity=-3,
+    flags="write denyoom",
+    keys=(1, -1, 1),
+    group="set",
+    since="1.0.0",
+    key_specs=(KeySpec(1, 0, 1, ("RW", "update")), _SOURCES),
+    complexity=_COMMON_COMPLEXITY,
+    summary="Store what several sets have in common",
+    syntax="destination:key key#1...",
+)
 def sinterstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _store(db, args, _common, b"sinterstore")
 
 
-@command("SINTERCARD", arity=-3, flags="readonly movablekeys", group="set", since="7.0.0",
-         key_specs=(counted_keys(1, "RO access"),), complexity=_COMMON_COMPLEXITY,
-         summary="Count what several sets have in common", syntax="numkeys:integer key... [LIMIT limit:integer]")
+@command(
+    "SINTERCARD",
+    arity=-3,
+    flags="readonly movablekeys",
+    group="set",
+    since="7.0.0",
+    key_specs=(counted_keys(1, "RO access"),),
+    complexity=_COMMON_COMPLEXITY,
+    summary="Count what several sets have in common",
+    syntax="numkeys:integer key... [LIMIT limit:integer]",
+)
 def sintercard(db: Db, args: list[bytes], ctx: Context) -> Reply:
     count = at_least(1, args[1], "numkeys should be greater than 0")
     if count > len(args) - 2:
@@ -205,28 +327,67 @@ def sintercard(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return sum(1 for _ in islice(_common(db, args[2 : 2 + count]), limit or None))
 
 
-@command("SUNION", arity=-2, flags="readonly", keys=(1, -1, 1), access="RO access", group="set", since="1.0.0",
-         summary="List the members of several sets", complexity=_ALL_COMPLEXITY, tips=_ORDER, syntax="key...")
+@command(
+    "SUNION",
+    arity=-2,
+    flags="readonly",
+    keys=(1, -1, 1),
+    access="RO access",
+    group="set",
+    since="1.0.0",
+    summary="List the members of several sets",
+    complexity=_ALL_COMPLEXITY,
+    tips=_ORDER,
+    syntax="key...",
+)
 def sunion(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OrderedSet(_union(db, args[1:]))
 
 
-@command("SUNIONSTORE", arity=-3, flags="write denyoom", keys=(1, -1, 1), group="set", since="1.0.0",
-         key_specs=_OVERWRITES, summary="Store the members of several sets as one", complexity=_ALL_COMPLEXITY,
-         syntax="destination:key key#1...")
+@command(
+    "SUNIONSTORE",
+    arity=-3,
+    flags="write denyoom",
+    keys=(1, -1, 1),
+    group="set",
+    since="1.0.0",
+    key_specs=_OVERWRITES,
+    summary="Store the members of several sets as one",
+    complexity=_ALL_COMPLEXITY,
+    syntax="destination:key key#1...",
+)
 def sunionstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _store(db, args, _union, b"sunionstore")
 
 
-@command("SDIFF", arity=-2, flags="readonly", keys=(1, -1, 1), access="RO access", group="set", since="1.0.0",
-         summary="List what the first of several sets has alone", complexity=_ALL_COMPLEXITY, tips=_ORDER,
-         syntax="key...")
+@command(
+    "SDIFF",
+    arity=-2,
+    flags="readonly",
+    keys=(1, -1, 1),
+    access="RO access",
+    group="set",
+    since="1.0.0",
+    summary="List what the first of several sets has alone",
+    complexity=_ALL_COMPLEXITY,
+    tips=_ORDER,
+    syntax="key...",
+)
 def sdiff(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OrderedSet(_difference(db, args[1:]))
 
 
-@command("SDIFFSTORE", arity=-3, flags="write denyoom", keys=(1, -1, 1), group="set", since="1.0.0",
-         key_specs=_OVERWRITES, summary="Store what the first of several sets has alone", complexity=_ALL_COMPLEXITY,
-         syntax="destination:key key#1...")
+@command(
+    "SDIFFSTORE",
+    arity=-3,
+    flags="write denyoom",
+    keys=(1, -1, 1),
+    group="set",
+    since="1.0.0",
+    key_specs=_OVERWRITES,
+    summary="Store what the first of several sets has alone",
+    complexity=_ALL_COMPLEXITY,
+    syntax="destination:key key#1...",
+)
 def sdiffstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _store(db, args, _difference, b"sdiffstore")

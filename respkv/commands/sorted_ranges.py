@@ -122,16 +122,12 @@ class _Options:
         self.by = by or b""
         self.reverse = bool(reverse)
         if self.count != -1 and not by:
-            raise errors.generic(
-                "syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX"
-            )
+            raise errors.generic("syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
         if self.with_scores and by == b"BYLEX":
             raise errors.generic("syntax error, WITHSCORES not supported in combination with BYLEX")
 
 
-def _select(
-    db: Db, key: bytes, low: bytes, high: bytes, options: _Options
-) -> tuple[SortedSetValue | None, int, int]:
+def _select(db: Db, key: bytes, low: bytes, high: bytes, options: _Options) -> tuple[SortedSetValue | None, int, int]:
     """The sorted set, None if it has nothing there, and the places in it that ZRANGE asks for. Raises RespError."""
     if options.reverse and options.by:
         low, high = high, low
@@ -171,55 +167,122 @@ _SORT_BY: Final = "[sortby: BYSCORE | BYLEX]"
 _LIMIT: Final = "[LIMIT (offset_count: offset:integer count:integer)]"
 
 
-@command("ZRANGE", arity=-4, flags="readonly", keys=(1, 1, 1), access="RO access", group="sorted-set", since="1.2.0",
-         summary="Read a range of members", complexity=_COMPLEXITY,
-         syntax=f"key start stop {_SORT_BY}@6.2.0 [REV@6.2.0] {_LIMIT}@6.2.0 [WITHSCORES]",
-         history=("6.2.0 Takes `REV`, `BYSCORE`, `BYLEX` and `LIMIT`",))
+@command(
+    "ZRANGE",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="sorted-set",
+    since="1.2.0",
+    summary="Read a range of members",
+    complexity=_COMPLEXITY,
+    syntax=f"key start stop {_SORT_BY}@6.2.0 [REV@6.2.0] {_LIMIT}@6.2.0 [WITHSCORES]",
+    history=("6.2.0 Takes `REV`, `BYSCORE`, `BYLEX` and `LIMIT`",),
+)
 def zrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _zrange(db, args, None, None)
 
 
-@command("ZREVRANGE", arity=-4, flags="readonly", keys=(1, 1, 1), access="RO access", group="sorted-set",
-         since="1.2.0", summary="Read a range of members, the highest scores first", complexity=_COMPLEXITY,
-         syntax="key start:integer stop:integer [WITHSCORES]", deprecated="6.2.0 `ZRANGE` with `REV`")
+@command(
+    "ZREVRANGE",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="sorted-set",
+    since="1.2.0",
+    summary="Read a range of members, the highest scores first",
+    complexity=_COMPLEXITY,
+    syntax="key start:integer stop:integer [WITHSCORES]",
+    deprecated="6.2.0 `ZRANGE` with `REV`",
+)
 def zrevrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _zrange(db, args, b"", True)
 
 
-@command("ZRANGEBYSCORE", arity=-4, flags="readonly", keys=(1, 1, 1), access="RO access", group="sorted-set",
-         since="1.0.5", summary="Read the members with certain scores", complexity=_COMPLEXITY,
-         syntax=f"key min:double max:double [WITHSCORES@2.0.0] {_LIMIT}", history=("2.0.0 Takes `WITHSCORES`",),
-         deprecated="6.2.0 `ZRANGE` with `BYSCORE`")
+@command(
+    "ZRANGEBYSCORE",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="sorted-set",
+    since="1.0.5",
+    summary="Read the members with certain scores",
+    complexity=_COMPLEXITY,
+    syntax=f"key min:double max:double [WITHSCORES@2.0.0] {_LIMIT}",
+    history=("2.0.0 Takes `WITHSCORES`",),
+    deprecated="6.2.0 `ZRANGE` with `BYSCORE`",
+)
 def zrangebyscore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _zrange(db, args, b"BYSCORE", False)
 
 
-@command("ZREVRANGEBYSCORE", arity=-4, flags="readonly", keys=(1, 1, 1), access="RO access", group="sorted-set",
-         since="2.2.0", summary="Read the members with certain scores, the highest first", complexity=_COMPLEXITY,
-         syntax=f"key max:double min:double [WITHSCORES] {_LIMIT}", history=("2.1.6 `min` and `max` can be exclusive",),
-         deprecated="6.2.0 `ZRANGE` with `REV` and `BYSCORE`")
+@command(
+    "ZREVRANGEBYSCORE",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="sorted-set",
+    since="2.2.0",
+    summary="Read the members with certain scores, the highest first",
+    complexity=_COMPLEXITY,
+    syntax=f"key max:double min:double [WITHSCORES] {_LIMIT}",
+    history=("2.1.6 `min` and `max` can be exclusive",),
+    deprecated="6.2.0 `ZRANGE` with `REV` and `BYSCORE`",
+)
 def zrevrangebyscore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _zrange(db, args, b"BYSCORE", True)
 
 
-@command("ZRANGEBYLEX", arity=-4, flags="readonly", keys=(1, 1, 1), access="RO access", group="sorted-set",
-         since="2.8.9", summary="Read a range of members by name, where all have one score", complexity=_COMPLEXITY,
-         syntax=f"key min max {_LIMIT}", deprecated="6.2.0 `ZRANGE` with `BYLEX`")
+@command(
+    "ZRANGEBYLEX",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="sorted-set",
+    since="2.8.9",
+    summary="Read a range of members by name, where all have one score",
+    complexity=_COMPLEXITY,
+    syntax=f"key min max {_LIMIT}",
+    deprecated="6.2.0 `ZRANGE` with `BYLEX`",
+)
 def zrangebylex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _zrange(db, args, b"BYLEX", False)
 
 
-@command("ZREVRANGEBYLEX", arity=-4, flags="readonly", keys=(1, 1, 1), access="RO access", group="sorted-set",
-         since="2.8.9", summary="Read a range of members by name, the last first, where all have one score",
-         complexity=_COMPLEXITY, syntax=f"key max min {_LIMIT}", deprecated="6.2.0 `ZRANGE` with `REV` and `BYLEX`")
+@command(
+    "ZREVRANGEBYLEX",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="sorted-set",
+    since="2.8.9",
+    summary="Read a range of members by name, the last first, where all have one score",
+    complexity=_COMPLEXITY,
+    syntax=f"key max min {_LIMIT}",
+    deprecated="6.2.0 `ZRANGE` with `REV` and `BYLEX`",
+)
 def zrevrangebylex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _zrange(db, args, b"BYLEX", True)
 
 
-@command("ZRANGESTORE", arity=-5, flags="write denyoom", keys=(1, 2, 1), group="sorted-set", since="6.2.0",
-         key_specs=(KeySpec(1, 0, 1, ("OW", "update")), KeySpec(2, 0, 1, ("RO", "access"))),
-         summary="Store a range of members as another sorted set", complexity=_COMPLEXITY,
-         syntax=f"dst:key#0 src:key#1 min max {_SORT_BY} [REV] {_LIMIT}")
+@command(
+    "ZRANGESTORE",
+    arity=-5,
+    flags="write denyoom",
+    keys=(1, 2, 1),
+    group="sorted-set",
+    since="6.2.0",
+    key_specs=(KeySpec(1, 0, 1, ("OW", "update")), KeySpec(2, 0, 1, ("RO", "access"))),
+    summary="Store a range of members as another sorted set",
+    complexity=_COMPLEXITY,
+    syntax=f"dst:key#0 src:key#1 min max {_SORT_BY} [REV] {_LIMIT}",
+)
 def zrangestore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     options = _Options(args[5:], None, None, stores=True)
     value, start, end = _select(db, args[2], args[3], args[4], options)
@@ -239,17 +302,35 @@ def _places(db: Db, args: list[bytes], by: bytes) -> tuple[SortedSetValue | None
     return value, start, max(start, end)
 
 
-@command("ZCOUNT", arity=4, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="sorted-set",
-         since="2.0.0", summary="Count the members with certain scores", complexity="O(log(N))",
-         syntax="key min:double max:double")
+@command(
+    "ZCOUNT",
+    arity=4,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="sorted-set",
+    since="2.0.0",
+    summary="Count the members with certain scores",
+    complexity="O(log(N))",
+    syntax="key min:double max:double",
+)
 def zcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     _, start, end = _places(db, args, b"BYSCORE")
     return end - start
 
 
-@command("ZLEXCOUNT", arity=4, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="sorted-set",
-         since="2.8.9", summary="Count the members in a range of names, where all have one score",
-         complexity="O(log(N))", syntax="key min max")
+@command(
+    "ZLEXCOUNT",
+    arity=4,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="sorted-set",
+    since="2.8.9",
+    summary="Count the members in a range of names, where all have one score",
+    complexity="O(log(N))",
+    syntax="key min max",
+)
 def zlexcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     _, start, end = _places(db, args, b"BYLEX")
     return end - start
@@ -267,22 +348,49 @@ def _remove(db: Db, args: list[bytes], by: bytes, event: bytes) -> int:
     return end - start
 
 
-@command("ZREMRANGEBYRANK", arity=4, flags="write", keys=(1, 1, 1), access="RW delete", group="sorted-set",
-         since="2.0.0", summary="Remove a range of members", complexity=_COMPLEXITY,
-         syntax="key start:integer stop:integer")
+@command(
+    "ZREMRANGEBYRANK",
+    arity=4,
+    flags="write",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="sorted-set",
+    since="2.0.0",
+    summary="Remove a range of members",
+    complexity=_COMPLEXITY,
+    syntax="key start:integer stop:integer",
+)
 def zremrangebyrank(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _remove(db, args, b"", b"zremrangebyrank")
 
 
-@command("ZREMRANGEBYSCORE", arity=4, flags="write", keys=(1, 1, 1), access="RW delete", group="sorted-set",
-         since="1.2.0", summary="Remove the members with certain scores", complexity=_COMPLEXITY,
-         syntax="key min:double max:double")
+@command(
+    "ZREMRANGEBYSCORE",
+    arity=4,
+    flags="write",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="sorted-set",
+    since="1.2.0",
+    summary="Remove the members with certain scores",
+    complexity=_COMPLEXITY,
+    syntax="key min:double max:double",
+)
 def zremrangebyscore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _remove(db, args, b"BYSCORE", b"zremrangebyscore")
 
 
-@command("ZREMRANGEBYLEX", arity=4, flags="write", keys=(1, 1, 1), access="RW delete", group="sorted-set",
-         since="2.8.9", summary="Remove a range of members by name, where all have one score", complexity=_COMPLEXITY,
-         syntax="key min max")
+@command(
+    "ZREMRANGEBYLEX",
+    arity=4,
+    flags="write",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="sorted-set",
+    since="2.8.9",
+    summary="Remove a range of members by name, where all have one score",
+    complexity=_COMPLEXITY,
+    syntax="key min max",
+)
 def zremrangebylex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _remove(db, args, b"BYLEX", b"zremrangebylex")

@@ -93,29 +93,54 @@ def _increase(db: Db, key: bytes, options: set[bytes], text: bytes, member: byte
     return score
 
 
-@command("ZADD", arity=-4, flags="write denyoom fast", keys=(1, 1, 1), access="RW update", group="sorted-set",
-         since="1.2.0", summary="Add members to a sorted set, or change their scores",
-         complexity="O(log(N)) a member",
-         syntax="key [condition: NX | XX]@3.0.2 [comparison: GT | LT]@6.2.0 [change=CH@3.0.2] [increment=INCR@3.0.2] "
-                "(score_member: score:double member)...",
-         history=("2.4.0 Takes several members",
-                  "3.0.2 Takes `XX`, `NX`, `CH` and `INCR`",
-                  "6.2.0 Takes `GT` and `LT`"))
+@command(
+    "ZADD",
+    arity=-4,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="sorted-set",
+    since="1.2.0",
+    summary="Add members to a sorted set, or change their scores",
+    complexity="O(log(N)) a member",
+    syntax="key [condition: NX | XX]@3.0.2 [comparison: GT | LT]@6.2.0 [change=CH@3.0.2] [increment=INCR@3.0.2] "
+    "(score_member: score:double member)...",
+    history=("2.4.0 Takes several members", "3.0.2 Takes `XX`, `NX`, `CH` and `INCR`", "6.2.0 Takes `GT` and `LT`"),
+)
 def zadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     options, words = _split(args)
     return _increase(db, args[1], options, *words) if b"INCR" in options else _add(db, args[1], options, words)
 
 
-@command("ZINCRBY", arity=4, flags="write denyoom fast", keys=(1, 1, 1), access="RW access update", group="sorted-set",
-         since="1.2.0", summary="Add to the score of a member", complexity="O(log(N))",
-         syntax="key increment:integer member")
+@command(
+    "ZINCRBY",
+    arity=4,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW access update",
+    group="sorted-set",
+    since="1.2.0",
+    summary="Add to the score of a member",
+    complexity="O(log(N))",
+    syntax="key increment:integer member",
+)
 def zincrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _increase(db, args[1], set(), args[2], args[3])
 
 
-@command("ZREM", arity=-3, flags="write fast", keys=(1, 1, 1), access="RW delete", group="sorted-set", since="1.2.0",
-         summary="Remove members", complexity="O(M*log(N)) for M members", syntax="key member...",
-         history=("2.4.0 Takes several members",))
+@command(
+    "ZREM",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="sorted-set",
+    since="1.2.0",
+    summary="Remove members",
+    complexity="O(M*log(N)) for M members",
+    syntax="key member...",
+    history=("2.4.0 Takes several members",),
+)
 def zrem(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(SortedSetValue, args[1])
     if value is None:
@@ -126,23 +151,51 @@ def zrem(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return removed
 
 
-@command("ZSCORE", arity=3, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="sorted-set",
-         since="1.2.0", summary="Read the score of a member", syntax="key member")
+@command(
+    "ZSCORE",
+    arity=3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="sorted-set",
+    since="1.2.0",
+    summary="Read the score of a member",
+    syntax="key member",
+)
 def zscore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(SortedSetValue, args[1])
     score: float | None = None if value is None else value.get(args[2])
     return score
 
 
-@command("ZMSCORE", arity=-3, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="sorted-set",
-         since="6.2.0", summary="Read the scores of members", complexity="O(N) for N members", syntax="key member...")
+@command(
+    "ZMSCORE",
+    arity=-3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="sorted-set",
+    since="6.2.0",
+    summary="Read the scores of members",
+    complexity="O(N) for N members",
+    syntax="key member...",
+)
 def zmscore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(SortedSetValue, args[1])
     return [None] * (len(args) - 2) if value is None else list(map(value.get, args[2:]))
 
 
-@command("ZCARD", arity=2, flags="readonly fast", keys=(1, 1, 1), access="RO", group="sorted-set", since="1.2.0",
-         summary="Count the members", syntax="key")
+@command(
+    "ZCARD",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO",
+    group="sorted-set",
+    since="1.2.0",
+    summary="Count the members",
+    syntax="key",
+)
 def zcard(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(SortedSetValue, args[1])
     return 0 if value is None else len(value)
@@ -167,16 +220,36 @@ def _rank(db: Db, args: list[bytes], name: str, *, from_highest: bool) -> Reply:
     return [rank, score] if with_score else rank
 
 
-@command("ZRANK", arity=-3, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="sorted-set",
-         since="2.0.0", summary="Tell how many members come before one", complexity="O(log(N))",
-         syntax="key member [WITHSCORE@7.2.0]", history=("7.2.0 Takes `WITHSCORE`",))
+@command(
+    "ZRANK",
+    arity=-3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="sorted-set",
+    since="2.0.0",
+    summary="Tell how many members come before one",
+    complexity="O(log(N))",
+    syntax="key member [WITHSCORE@7.2.0]",
+    history=("7.2.0 Takes `WITHSCORE`",),
+)
 def zrank(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _rank(db, args, "zrank", from_highest=False)
 
 
-@command("ZREVRANK", arity=-3, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="sorted-set",
-         since="2.0.0", summary="Tell how many members come behind one", complexity="O(log(N))",
-         syntax="key member [WITHSCORE@7.2.0]", history=("7.2.0 Takes `WITHSCORE`",))
+@command(
+    "ZREVRANK",
+    arity=-3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="sorted-set",
+    since="2.0.0",
+    summary="Tell how many members come behind one",
+    complexity="O(log(N))",
+    syntax="key member [WITHSCORE@7.2.0]",
+    history=("7.2.0 Takes `WITHSCORE`",),
+)
 def zrevrank(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _rank(db, args, "zrevrank", from_highest=True)
 
@@ -210,16 +283,34 @@ def _pop(db: Db, args: list[bytes], *, highest: bool) -> Reply:
     return [word for pair in pop(db, args[1], 1, highest=highest) for word in pair]
 
 
-@command("ZPOPMIN", arity=-2, flags="write fast", keys=(1, 1, 1), access="RW access delete", group="sorted-set",
-         since="5.0.0", summary="Take the members with the lowest scores", complexity="O(log(N)*M) for M members",
-         syntax="key [count:integer]")
+@command(
+    "ZPOPMIN",
+    arity=-2,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW access delete",
+    group="sorted-set",
+    since="5.0.0",
+    summary="Take the members with the lowest scores",
+    complexity="O(log(N)*M) for M members",
+    syntax="key [count:integer]",
+)
 def zpopmin(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop(db, args, highest=False)
 
 
-@command("ZPOPMAX", arity=-2, flags="write fast", keys=(1, 1, 1), access="RW access delete", group="sorted-set",
-         since="5.0.0", summary="Take the members with the highest scores", complexity="O(log(N)*M) for M members",
-         syntax="key [count:integer]")
+@command(
+    "ZPOPMAX",
+    arity=-2,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW access delete",
+    group="sorted-set",
+    since="5.0.0",
+    summary="Take the members with the highest scores",
+    complexity="O(log(N)*M) for M members",
+    syntax="key [count:integer]",
+)
 def zpopmax(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop(db, args, highest=True)
 
@@ -246,10 +337,17 @@ def pop_first(db: Db, args: Sequence[bytes]) -> Reply:
     return NULL_ARRAY
 
 
-@command("ZMPOP", arity=-4, flags="write movablekeys", key_specs=(counted_keys(1, "RW access delete"),),
-         group="sorted-set", since="7.0.0", summary="Take members from the first sorted set that there is",
-         complexity="O(K) + O(M*log(N)) for K keys and M members",
-         syntax="numkeys:integer key... (where: MIN | MAX) [COUNT count:integer]")
+@command(
+    "ZMPOP",
+    arity=-4,
+    flags="write movablekeys",
+    key_specs=(counted_keys(1, "RW access delete"),),
+    group="sorted-set",
+    since="7.0.0",
+    summary="Take members from the first sorted set that there is",
+    complexity="O(K) + O(M*log(N)) for K keys and M members",
+    syntax="numkeys:integer key... (where: MIN | MAX) [COUNT count:integer]",
+)
 def zmpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return pop_first(db, args[1:])
 
@@ -257,17 +355,36 @@ def zmpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
 # --- some members at a time ---
 
 
-@command("ZRANDMEMBER", arity=-2, flags="readonly", keys=(1, 1, 1), access="RO access", group="sorted-set",
-         since="6.2.0", summary="Pick members at random", complexity="O(N) for N members",
-         tips="nondeterministic_output", syntax="key [options: count:integer [WITHSCORES]]")
+@command(
+    "ZRANDMEMBER",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="sorted-set",
+    since="6.2.0",
+    summary="Pick members at random",
+    complexity="O(N) for N members",
+    tips="nondeterministic_output",
+    syntax="key [options: count:integer [WITHSCORES]]",
+)
 def zrandmember(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return random_members(db, SortedSetValue, args, ctx, b"WITHSCORES")
 
 
-@command("ZSCAN", arity=-3, flags="readonly", keys=(1, 1, 1), access="RO access", group="sorted-set", since="2.8.0",
-         summary="Walk through a sorted set, some members at a time",
-         complexity="O(1) for a call, O(N) to walk through N members", tips="nondeterministic_output",
-         syntax="key cursor:integer [MATCH pattern] [COUNT count:integer] [NOSCORES@8.1.0]")
+@command(
+    "ZSCAN",
+    arity=-3,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="sorted-set",
+    since="2.8.0",
+    summary="Walk through a sorted set, some members at a time",
+    complexity="O(1) for a call, O(N) to walk through N members",
+    tips="nondeterministic_output",
+    syntax="key cursor:integer [MATCH pattern] [COUNT count:integer] [NOSCORES@8.1.0]",
+)
 def zscan(db: Db, args: list[bytes], ctx: Context) -> Reply:
     cursor, found = scan_members(db, SortedSetValue, args)
     return [cursor, [word for member, *scores in found for word in (member, *[b"%.17g" % score for score in scores])]]

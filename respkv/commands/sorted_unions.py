@@ -158,38 +158,81 @@ _INTERSECTION: Final = "O(N*K)+O(M*log(M)) for K sets of which the smallest has 
 _DIFFERENCE: Final = "O(L + (N-K)log(N)) for L members in all, N of them in the first set and K in the result"
 
 
-@command("ZUNION", arity=-3, flags="readonly movablekeys", key_specs=_KEYS, group="sorted-set", since="6.2.0",
-         summary="Read the members of several sorted sets", complexity=_UNION, syntax=_SYNTAX)
+@command(
+    "ZUNION",
+    arity=-3,
+    flags="readonly movablekeys",
+    key_specs=_KEYS,
+    group="sorted-set",
+    since="6.2.0",
+    summary="Read the members of several sorted sets",
+    complexity=_UNION,
+    syntax=_SYNTAX,
+)
 def zunion(db: Db, args: list[bytes], ctx: Context) -> Reply:
     asked = _asked(db, args, 1, "zunion")
     return _reply(asked, _union(asked))
 
 
-@command("ZUNIONSTORE", arity=-4, flags="write denyoom movablekeys", keys=(1, 1, 1), key_specs=_STORED_KEYS,
-         group="sorted-set", since="2.0.0", summary="Store the members of several sorted sets as one",
-         complexity=_UNION, syntax=_STORE_SYNTAX)
+@command(
+    "ZUNIONSTORE",
+    arity=-4,
+    flags="write denyoom movablekeys",
+    keys=(1, 1, 1),
+    key_specs=_STORED_KEYS,
+    group="sorted-set",
+    since="2.0.0",
+    summary="Store the members of several sorted sets as one",
+    complexity=_UNION,
+    syntax=_STORE_SYNTAX,
+)
 def zunionstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return store(db, SortedSetValue, b"zunionstore", args[1], _union(_asked(db, args, 2, "zunionstore")))
 
 
-@command("ZINTER", arity=-3, flags="readonly movablekeys", key_specs=_KEYS, group="sorted-set", since="6.2.0",
-         summary="Read what several sorted sets have in common", complexity=_INTERSECTION, syntax=_SYNTAX)
+@command(
+    "ZINTER",
+    arity=-3,
+    flags="readonly movablekeys",
+    key_specs=_KEYS,
+    group="sorted-set",
+    since="6.2.0",
+    summary="Read what several sorted sets have in common",
+    complexity=_INTERSECTION,
+    syntax=_SYNTAX,
+)
 def zinter(db: Db, args: list[bytes], ctx: Context) -> Reply:
     asked = _asked(db, args, 1, "zinter")
     return _reply(asked, _intersection(asked))
 
 
-@command("ZINTERSTORE", arity=-4, flags="write denyoom movablekeys", keys=(1, 1, 1), key_specs=_STORED_KEYS,
-         group="sorted-set", since="2.0.0", summary="Store what several sorted sets have in common",
-         complexity=_INTERSECTION, syntax=_STORE_SYNTAX)
+@command(
+    "ZINTERSTORE",
+    arity=-4,
+    flags="write denyoom movablekeys",
+    keys=(1, 1, 1),
+    key_specs=_STORED_KEYS,
+    group="sorted-set",
+    since="2.0.0",
+    summary="Store what several sorted sets have in common",
+    complexity=_INTERSECTION,
+    syntax=_STORE_SYNTAX,
+)
 def zinterstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return store(db, SortedSetValue, b"zinterstore", args[1], _intersection(_asked(db, args, 2, "zinterstore")))
 
 
-@command("ZINTERCARD", arity=-3, flags="readonly movablekeys", key_specs=_KEYS, group="sorted-set", since="7.0.0",
-         summary="Count what several sorted sets have in common",
-         complexity="O(N*K) for K sets of which the smallest has N members",
-         syntax="numkeys:integer key... [LIMIT limit:integer]")
+@command(
+    "ZINTERCARD",
+    arity=-3,
+    flags="readonly movablekeys",
+    key_specs=_KEYS,
+    group="sorted-set",
+    since="7.0.0",
+    summary="Count what several sorted sets have in common",
+    complexity="O(N*K) for K sets of which the smallest has N members",
+    syntax="numkeys:integer key... [LIMIT limit:integer]",
+)
 def zintercard(db: Db, args: list[bytes], ctx: Context) -> Reply:
     sources, words = _sources(db, args, 1, "zintercard")
     limit = 0
@@ -205,16 +248,33 @@ def zintercard(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return sum(islice(common, limit or None))
 
 
-@command("ZDIFF", arity=-3, flags="readonly movablekeys", key_specs=_KEYS, group="sorted-set", since="6.2.0",
-         summary="Read what the first of several sorted sets has alone", complexity=_DIFFERENCE,
-         syntax="numkeys:integer key... [WITHSCORES]")
+@command(
+    "ZDIFF",
+    arity=-3,
+    flags="readonly movablekeys",
+    key_specs=_KEYS,
+    group="sorted-set",
+    since="6.2.0",
+    summary="Read what the first of several sorted sets has alone",
+    complexity=_DIFFERENCE,
+    syntax="numkeys:integer key... [WITHSCORES]",
+)
 def zdiff(db: Db, args: list[bytes], ctx: Context) -> Reply:
     asked = _asked(db, args, 1, "zdiff")
     return _reply(asked, _difference(asked))
 
 
-@command("ZDIFFSTORE", arity=-4, flags="write denyoom movablekeys", keys=(1, 1, 1), key_specs=_STORED_KEYS,
-         group="sorted-set", since="6.2.0", summary="Store what the first of several sorted sets has alone",
-         complexity=_DIFFERENCE, syntax="destination:key numkeys:integer key#1...")
+@command(
+    "ZDIFFSTORE",
+    arity=-4,
+    flags="write denyoom movablekeys",
+    keys=(1, 1, 1),
+    key_specs=_STORED_KEYS,
+    group="sorted-set",
+    since="6.2.0",
+    summary="Store what the first of several sorted sets has alone",
+    complexity=_DIFFERENCE,
+    syntax="destination:key numkeys:integer key#1...",
+)
 def zdiffstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return store(db, SortedSetValue, b"zdiffstore", args[1], _difference(_asked(db, args, 2, "zdiffstore")))

@@ -195,12 +195,22 @@ def _sort_keys(args: Sequence[bytes]) -> list[bytes]:
     return keys if target is None else [*keys, target]
 
 
-@command("SORT", arity=-2, flags="write denyoom movablekeys", keys=(1, 1, 1), group="generic", group_category=False,
-         key_specs=(KeySpec(1, 0, 1, _FLAGS), _PATTERN_KEYS, _STORE_KEY), keys_of=_sort_keys, since="1.0.0",
-         categories="set sortedset list dangerous", complexity=_COMPLEXITY,
-         summary="Sort a list, a set or a sorted set, or what other keys say of its elements",
-         syntax="key [BY pattern#1] [LIMIT (offset_count: offset:integer count:integer)] [GET pattern#1]... "
-                "[order: ASC | DESC] [sorting=ALPHA] [STORE destination:key#2]")
+@command(
+    "SORT",
+    arity=-2,
+    flags="write denyoom movablekeys",
+    keys=(1, 1, 1),
+    group="generic",
+    group_category=False,
+    key_specs=(KeySpec(1, 0, 1, _FLAGS), _PATTERN_KEYS, _STORE_KEY),
+    keys_of=_sort_keys,
+    since="1.0.0",
+    categories="set sortedset list dangerous",
+    complexity=_COMPLEXITY,
+    summary="Sort a list, a set or a sorted set, or what other keys say of its elements",
+    syntax="key [BY pattern#1] [LIMIT (offset_count: offset:integer count:integer)] [GET pattern#1]... "
+    "[order: ASC | DESC] [sorting=ALPHA] [STORE destination:key#2]",
+)
 def sort(db: Db, args: list[bytes], ctx: Context) -> Reply:
     order = _Order(args, may_store=True)
     found, target = _sort(db, args[1], order), order.target
@@ -209,11 +219,20 @@ def sort(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return store(db, ListValue, b"sortstore", target, [item or b"" for item in found])
 
 
-@command("SORT_RO", arity=-2, flags="readonly movablekeys", keys=(1, 1, 1), group="generic", group_category=False,
-         key_specs=(KeySpec(1, 0, 1, _FLAGS), _PATTERN_KEYS), since="7.0.0",
-         categories="set sortedset list dangerous", complexity=_COMPLEXITY,
-         summary="Sort as SORT does, and store nothing",
-         syntax="key [BY pattern#1] [LIMIT (offset_count: offset:integer count:integer)] [GET pattern#1]... "
-                "[order: ASC | DESC] [sorting=ALPHA]")
+@command(
+    "SORT_RO",
+    arity=-2,
+    flags="readonly movablekeys",
+    keys=(1, 1, 1),
+    group="generic",
+    group_category=False,
+    key_specs=(KeySpec(1, 0, 1, _FLAGS), _PATTERN_KEYS),
+    since="7.0.0",
+    categories="set sortedset list dangerous",
+    complexity=_COMPLEXITY,
+    summary="Sort as SORT does, and store nothing",
+    syntax="key [BY pattern#1] [LIMIT (offset_count: offset:integer count:integer)] [GET pattern#1]... "
+    "[order: ASC | DESC] [sorting=ALPHA]",
+)
 def sort_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _sort(db, args[1], _Order(args, may_store=False))

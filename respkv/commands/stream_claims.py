@@ -68,11 +68,20 @@ class _Claim(NamedTuple):
         return self._replace(delivered_ms=at_ms if 0 <= at_ms <= now_ms else None)
 
 
-@command("XCLAIM", arity=-6, flags="write fast", keys=(1, 1, 1), access="RW update", group="stream", since="5.0.0",
-         summary="Give pending entries to another consumer", tips="nondeterministic_output",
-         complexity="O(log N) for N pending entries",
-         syntax="key group consumer min-idle-time id... [IDLE ms:integer] [TIME unix-time-milliseconds:unix-time] "
-                "[RETRYCOUNT count:integer] [force=FORCE] [justid=JUSTID] [LASTID id]")
+@command(
+    "XCLAIM",
+    arity=-6,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="stream",
+    since="5.0.0",
+    summary="Give pending entries to another consumer",
+    tips="nondeterministic_output",
+    complexity="O(log N) for N pending entries",
+    syntax="key group consumer min-idle-time id... [IDLE ms:integer] [TIME unix-time-milliseconds:unix-time] "
+    "[RETRYCOUNT count:integer] [force=FORCE] [justid=JUSTID] [LASTID id]",
+)
 def xclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
     stream, group = find_group(db, args[1], args[2])
     idle_ms = integer_else(args[4], "Invalid min-idle-time argument for XCLAIM")
@@ -101,11 +110,20 @@ def xclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return found
 
 
-@command("XAUTOCLAIM", arity=-6, flags="write fast", keys=(1, 1, 1), access="RW delete", group="stream",
-         since="6.2.0", summary="Give another consumer entries that have been pending for long",
-         tips="nondeterministic_output", complexity="O(1) if COUNT is small",
-         syntax="key group consumer min-idle-time start [COUNT count:integer] [justid=JUSTID]",
-         history=("7.0.0 Tells which pending entries are deleted",))
+@command(
+    "XAUTOCLAIM",
+    arity=-6,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="stream",
+    since="6.2.0",
+    summary="Give another consumer entries that have been pending for long",
+    tips="nondeterministic_output",
+    complexity="O(1) if COUNT is small",
+    syntax="key group consumer min-idle-time start [COUNT count:integer] [justid=JUSTID]",
+    history=("7.0.0 Tells which pending entries are deleted",),
+)
 def xautoclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
     idle_ms = integer_else(args[4], "Invalid min-idle-time argument for XAUTOCLAIM")
     start, count, only_ids = parse_start(args[5]), _CLAIMED, False
@@ -178,10 +196,19 @@ def _release_of(words: Sequence[bytes]) -> _Release:
     return _Release(list(map(parse_id, ids)), deliveries, force)
 
 
-@command("XNACK", arity=-7, flags="write fast", keys=(1, 1, 1), access="RW update", group="stream", since="8.8.0",
-         summary="Give pending entries back, for whoever claims them next", complexity="O(1) an entry",
-         syntax="key group (mode: SILENT | FAIL | FATAL) IDS (ids: numids:integer id...) [RETRYCOUNT count:integer] "
-                "[force=FORCE]")
+@command(
+    "XNACK",
+    arity=-7,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="stream",
+    since="8.8.0",
+    summary="Give pending entries back, for whoever claims them next",
+    complexity="O(1) an entry",
+    syntax="key group (mode: SILENT | FAIL | FATAL) IDS (ids: numids:integer id...) [RETRYCOUNT count:integer] "
+    "[force=FORCE]",
+)
 def xnack(db: Db, args: list[bytes], ctx: Context) -> Reply:
     """SILENT: as if they had not been delivered; FAIL: that counts; FATAL: as often as can be."""
     stream, group = find_group(db, args[1], args[2])

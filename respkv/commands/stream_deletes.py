@@ -21,8 +21,18 @@ group has not read and acknowledged."""
 REFERENCES_SYNTAX: Final = "[condition: KEEPREF | DELREF | ACKED]@8.2.0"
 
 
-@command("XDEL", arity=-3, flags="write fast", keys=(1, 1, 1), access="RW delete", group="stream", since="5.0.0",
-         summary="Remove entries of a stream", complexity="O(1) an entry", syntax="key id...")
+@command(
+    "XDEL",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="stream",
+    since="5.0.0",
+    summary="Remove entries of a stream",
+    complexity="O(1) an entry",
+    syntax="key id...",
+)
 def xdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
     stream = db.collection(StreamValue, args[1])
     if stream is None:
@@ -59,9 +69,18 @@ _REMOVED: Final = 1
 _ABSENT: Final = -1
 
 
-@command("XDELEX", arity=-5, flags="write fast", keys=(1, 1, 1), access="RW delete", group="stream", since="8.2.0",
-         summary="Remove entries of a stream, and what groups know of them", complexity="O(1) an entry",
-         syntax=f"key {REFERENCES_SYNTAX} IDS (ids: numids:integer id...)")
+@command(
+    "XDELEX",
+    arity=-5,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="stream",
+    since="8.2.0",
+    summary="Remove entries of a stream, and what groups know of them",
+    complexity="O(1) an entry",
+    syntax=f"key {REFERENCES_SYNTAX} IDS (ids: numids:integer id...)",
+)
 def xdelex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     """Of each entry: 1 if it was removed, -1 if there was none, 2 if a group is not done with it."""
     references, ids = _ids_of(args, 2)
@@ -81,10 +100,18 @@ def xdelex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return found
 
 
-@command("XACKDEL", arity=-6, flags="write fast", keys=(1, 1, 1), access="RW update delete", group="stream",
-         since="8.2.0", summary="Tell that a consumer is done with entries, and remove them",
-         complexity="O(1) an entry",
-         syntax=f"key group {REFERENCES_SYNTAX} IDS (ids: numids:integer id...)")
+@command(
+    "XACKDEL",
+    arity=-6,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update delete",
+    group="stream",
+    since="8.2.0",
+    summary="Tell that a consumer is done with entries, and remove them",
+    complexity="O(1) an entry",
+    syntax=f"key group {REFERENCES_SYNTAX} IDS (ids: numids:integer id...)",
+)
 def xackdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
     """Of each entry: 1 if it was pending and is removed, -1 if it was not pending, 2 if another group is not done with
     it."""

@@ -95,12 +95,18 @@ def see(
     return known is None
 
 
-@command("XREADGROUP", arity=-7, flags="write blocking movablekeys", group="stream", since="5.0.0",
-         key_specs=(KeySpec(4, -1, 1, ("RO", "access"), keyword="STREAMS"),),
-         summary="Read entries of streams that no consumer of the group was given yet, or wait for one",
-         complexity="O(M) for M entries returned",
-         syntax="GROUP (group_consumer: group consumer) [COUNT count:integer] [BLOCK milliseconds:integer] "
-                "[CLAIM min-idle-time:integer@8.4.0] [noack=NOACK] STREAMS (streams: key... id...)")
+@command(
+    "XREADGROUP",
+    arity=-7,
+    flags="write blocking movablekeys",
+    group="stream",
+    since="5.0.0",
+    key_specs=(KeySpec(4, -1, 1, ("RO", "access"), keyword="STREAMS"),),
+    summary="Read entries of streams that no consumer of the group was given yet, or wait for one",
+    complexity="O(M) for M entries returned",
+    syntax="GROUP (group_consumer: group consumer) [COUNT count:integer] [BLOCK milliseconds:integer] "
+    "[CLAIM min-idle-time:integer@8.4.0] [noack=NOACK] STREAMS (streams: key... id...)",
+)
 def xreadgroup(db: Db, args: list[bytes], ctx: Context) -> Reply:
     reading = reading_of(args)
     name = reading.group or b""
@@ -137,9 +143,7 @@ def xreadgroup(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return read_reply(found)
 
 
-def _idle(
-    db: Db, stream: StreamValue, group: Group, idle_ms: int, limit: int | None
-) -> list[tuple[Entry, Pending]]:
+def _idle(db: Db, stream: StreamValue, group: Group, idle_ms: int, limit: int | None) -> list[tuple[Entry, Pending]]:
     """Pending entries that were delivered so long ago, the longest first, as far as they are still there."""
     latest_ms = now_ms_of(db) - idle_ms
     due = sorted((each for each in stream.pending(group) if each.delivered_ms <= latest_ms), key=_delivered)
@@ -186,8 +190,18 @@ def _history(
     return replies
 
 
-@command("XACK", arity=-4, flags="write fast", keys=(1, 1, 1), access="RW update", group="stream", since="5.0.0",
-         summary="Tell that a consumer is done with entries", complexity="O(1) an entry", syntax="key group id...")
+@command(
+    "XACK",
+    arity=-4,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="stream",
+    since="5.0.0",
+    summary="Tell that a consumer is done with entries",
+    complexity="O(1) an entry",
+    syntax="key group id...",
+)
 def xack(db: Db, args: list[bytes], ctx: Context) -> Reply:
     stream = db.collection(StreamValue, args[1])
     group = None if stream is None else stream.group(args[2])
@@ -199,11 +213,20 @@ def xack(db: Db, args: list[bytes], ctx: Context) -> Reply:
 # --- what is pending ---
 
 
-@command("XPENDING", arity=-3, flags="readonly", keys=(1, 1, 1), access="RO access", group="stream", since="5.0.0",
-         summary="Tell which entries consumers were given and are not done with", tips="nondeterministic_output",
-         complexity="O(N) for N pending entries",
-         syntax="key group [filters: [IDLE min-idle-time:integer@6.2.0] start end count:integer [consumer]]",
-         history=("6.2.0 Takes `IDLE`, and ids behind `(`, which are left out",))
+@command(
+    "XPENDING",
+    arity=-3,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="stream",
+    since="5.0.0",
+    summary="Tell which entries consumers were given and are not done with",
+    tips="nondeterministic_output",
+    complexity="O(N) for N pending entries",
+    syntax="key group [filters: [IDLE min-idle-time:integer@6.2.0] start end count:integer [consumer]]",
+    history=("6.2.0 Takes `IDLE`, and ids behind `(`, which are left out",),
+)
 def xpending(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if len(args) != 3 and not 6 <= len(args) <= 9:
         raise errors.syntax()
@@ -237,8 +260,15 @@ def _pending_summary(stream: StreamValue, group: Group) -> Reply:
 # --- XGROUP ---
 
 
-@command("XGROUP", arity=-2, group="stream", group_category=False, since="5.0.0",
-         summary="Make groups of consumers, and change them", complexity="That of the subcommand")
+@command(
+    "XGROUP",
+    arity=-2,
+    group="stream",
+    group_category=False,
+    since="5.0.0",
+    summary="Make groups of consumers, and change them",
+    complexity="That of the subcommand",
+)
 def xgroup(db: Db, args: list[bytes], ctx: Context) -> Reply:
     reply: Reply = run_subcommand(db, args, ctx)
     return reply
@@ -284,10 +314,18 @@ def _entries_read(args: Sequence[bytes], *, may_make: bool) -> tuple[int | None,
     return None if read == -1 else read, makes
 
 
-@command("XGROUP|CREATE", arity=-5, flags="write denyoom", keys=(2, 2, 1), access="RW insert", group="stream",
-         since="5.0.0", summary="Make a group",
-         syntax="key groupname (id: id | new_id=$) [MKSTREAM] [ENTRIESREAD entries_read:integer]",
-         history=("7.0.0 Takes `ENTRIESREAD`",))
+@command(
+    "XGROUP|CREATE",
+    arity=-5,
+    flags="write denyoom",
+    keys=(2, 2, 1),
+    access="RW insert",
+    group="stream",
+    since="5.0.0",
+    summary="Make a group",
+    syntax="key groupname (id: id | new_id=$) [MKSTREAM] [ENTRIESREAD entries_read:integer]",
+    history=("7.0.0 Takes `ENTRIESREAD`",),
+)
 def xgroup_create(db: Db, args: list[bytes], ctx: Context) -> Reply:
     read, makes = _entries_read(args, may_make=True)
     stream = db.changing(StreamValue, args[2]) if makes else _stream_of(db, args[2])
@@ -301,10 +339,18 @@ def xgroup_create(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK
 
 
-@command("XGROUP|SETID", arity=-5, flags="write", keys=(2, 2, 1), access="RW update", group="stream", since="5.0.0",
-         summary="Set the last id that a group was given",
-         syntax="key groupname (id: id | new_id=$) [ENTRIESREAD entries_read:integer]",
-         history=("7.0.0 Takes `ENTRIESREAD`",))
+@command(
+    "XGROUP|SETID",
+    arity=-5,
+    flags="write",
+    keys=(2, 2, 1),
+    access="RW update",
+    group="stream",
+    since="5.0.0",
+    summary="Set the last id that a group was given",
+    syntax="key groupname (id: id | new_id=$) [ENTRIESREAD entries_read:integer]",
+    history=("7.0.0 Takes `ENTRIESREAD`",),
+)
 def xgroup_setid(db: Db, args: list[bytes], ctx: Context) -> Reply:
     read, _ = _entries_read(args, may_make=False)
     stream, group = _group_of(db, args)
@@ -314,8 +360,18 @@ def xgroup_setid(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK
 
 
-@command("XGROUP|DESTROY", arity=4, flags="write", keys=(2, 2, 1), access="RW delete", group="stream", since="5.0.0",
-         summary="Remove a group", complexity="O(N) for N pending entries", syntax="key groupname")
+@command(
+    "XGROUP|DESTROY",
+    arity=4,
+    flags="write",
+    keys=(2, 2, 1),
+    access="RW delete",
+    group="stream",
+    since="5.0.0",
+    summary="Remove a group",
+    complexity="O(N) for N pending entries",
+    syntax="key groupname",
+)
 def xgroup_destroy(db: Db, args: list[bytes], ctx: Context) -> Reply:
     stream = _stream_of(db, args[2])
     group = stream.group(args[3])
@@ -326,15 +382,33 @@ def xgroup_destroy(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return 1
 
 
-@command("XGROUP|CREATECONSUMER", arity=5, flags="write denyoom", keys=(2, 2, 1), access="RW insert", group="stream",
-         since="6.2.0", summary="Make a consumer", syntax="key groupname consumername")
+@command(
+    "XGROUP|CREATECONSUMER",
+    arity=5,
+    flags="write denyoom",
+    keys=(2, 2, 1),
+    access="RW insert",
+    group="stream",
+    since="6.2.0",
+    summary="Make a consumer",
+    syntax="key groupname consumername",
+)
 def xgroup_createconsumer(db: Db, args: list[bytes], ctx: Context) -> Reply:
     stream, group = _group_of(db, args)
     return int(see(db, stream, group, args[4], args[2], refresh=False))
 
 
-@command("XGROUP|DELCONSUMER", arity=5, flags="write", keys=(2, 2, 1), access="RW delete", group="stream",
-         since="5.0.0", summary="Remove a consumer, and what is pending for it", syntax="key groupname consumername")
+@command(
+    "XGROUP|DELCONSUMER",
+    arity=5,
+    flags="write",
+    keys=(2, 2, 1),
+    access="RW delete",
+    group="stream",
+    since="5.0.0",
+    summary="Remove a consumer, and what is pending for it",
+    syntax="key groupname consumername",
+)
 def xgroup_delconsumer(db: Db, args: list[bytes], ctx: Context) -> Reply:
     stream, group = _group_of(db, args)
     if stream.consumer(group, args[4]) is None:

@@ -20,8 +20,15 @@ from respkv.reply import Reply
 _SHOWN = 10
 
 
-@command("XINFO", arity=-2, group="stream", group_category=False, since="5.0.0", summary="Look at streams",
-         complexity="That of the subcommand")
+@command(
+    "XINFO",
+    arity=-2,
+    group="stream",
+    group_category=False,
+    since="5.0.0",
+    summary="Look at streams",
+    complexity="That of the subcommand",
+)
 def xinfo(db: Db, args: list[bytes], ctx: Context) -> Reply:
     reply: Reply = run_subcommand(db, args, ctx)
     return reply
@@ -35,12 +42,23 @@ def _stream_of(db: Db, key: bytes) -> StreamValue:
     return stream
 
 
-@command("XINFO|STREAM", arity=-3, flags="readonly", keys=(2, 2, 1), access="RO access", group="stream",
-         since="5.0.0", summary="Describe a stream", complexity="O(1), and with FULL O(N) for N entries shown",
-         syntax="key [FULL (full: [COUNT count:integer])]",
-         history=("6.0.0 Takes `FULL`",
-                  "7.0.0 Tells `max-deleted-entry-id`, `entries-added`, `recorded-first-entry-id`, `lag` and more",
-                  "7.2.0 Tells `active-time`"))
+@command(
+    "XINFO|STREAM",
+    arity=-3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    access="RO access",
+    group="stream",
+    since="5.0.0",
+    summary="Describe a stream",
+    complexity="O(1), and with FULL O(N) for N entries shown",
+    syntax="key [FULL (full: [COUNT count:integer])]",
+    history=(
+        "6.0.0 Takes `FULL`",
+        "7.0.0 Tells `max-deleted-entry-id`, `entries-added`, `recorded-first-entry-id`, `lag` and more",
+        "7.2.0 Tells `active-time`",
+    ),
+)
 def xinfo_stream(db: Db, args: list[bytes], ctx: Context) -> Reply:
     stream = _stream_of(db, args[2])
     count = _full_count(args)
@@ -103,8 +121,18 @@ def _full_consumer(consumer: Consumer, pending: list[Pending], count: int | None
     }
 
 
-@command("XINFO|GROUPS", arity=3, flags="readonly", keys=(2, 2, 1), access="RO access", group="stream", since="5.0.0",
-         summary="List the groups of a stream", syntax="key", history=("7.0.0 Tells `entries-read` and `lag`",))
+@command(
+    "XINFO|GROUPS",
+    arity=3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    access="RO access",
+    group="stream",
+    since="5.0.0",
+    summary="List the groups of a stream",
+    syntax="key",
+    history=("7.0.0 Tells `entries-read` and `lag`",),
+)
 def xinfo_groups(db: Db, args: list[bytes], ctx: Context) -> Reply:
     stream = _stream_of(db, args[2])
     return [
@@ -120,9 +148,19 @@ def xinfo_groups(db: Db, args: list[bytes], ctx: Context) -> Reply:
     ]
 
 
-@command("XINFO|CONSUMERS", arity=4, flags="readonly", keys=(2, 2, 1), access="RO access", group="stream",
-         since="5.0.0", summary="List the consumers of a group", tips="nondeterministic_output", syntax="key groupname",
-         history=("7.2.0 Tells `inactive`",))
+@command(
+    "XINFO|CONSUMERS",
+    arity=4,
+    flags="readonly",
+    keys=(2, 2, 1),
+    access="RO access",
+    group="stream",
+    since="5.0.0",
+    summary="List the consumers of a group",
+    tips="nondeterministic_output",
+    syntax="key groupname",
+    history=("7.2.0 Tells `inactive`",),
+)
 def xinfo_consumers(db: Db, args: list[bytes], ctx: Context) -> Reply:
     stream = _stream_of(db, args[2])
     group = stream.group(args[3])

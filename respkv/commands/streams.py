@@ -91,9 +91,7 @@ def _options(args: Sequence[bytes], *, adds: bool) -> tuple[int, _Trim | None, b
         name, left = args[at].upper(), len(args) - at - 1
         if name in (b"MAXLEN", b"MINID") and left:
             if strategy:
-                raise errors.generic(
-                    "syntax error, MAXLEN and MINID options at the same time are not compatible"
-                )
+                raise errors.generic("syntax error, MAXLEN and MINID options at the same time are not compatible")
             strategy, is_about = name, args[at + 1] == b"~" and left > 1
             at += 1 + (args[at + 1] in (b"~", b"=") and left > 1)
             threshold = args[at]
@@ -125,14 +123,26 @@ def _options(args: Sequence[bytes], *, adds: bool) -> tuple[int, _Trim | None, b
     return at, _Trim(length_max, least_id, is_about, limit, references), must_exist
 
 
-@command("XADD", arity=-5, flags="write denyoom fast", keys=(1, 1, 1), access="RW update", group="stream",
-         since="5.0.0", summary="Add an entry to a stream", tips="nondeterministic_output",
-         key_notes="UPDATE, as it may trim, too",
-         complexity="O(1), and O(N) to trim N entries",
-         syntax=f"key [NOMKSTREAM@6.2.0] {REFERENCES_SYNTAX} [trim: {_TRIM_SYNTAX}] (id_or_auto: auto_id=* | id) "
-                "(field_value: field value)...",
-         history=("6.2.0 Takes `NOMKSTREAM`, `MINID` and `LIMIT`", "7.0.0 Takes ids of the form `<ms>-*`",
-                  _REFERENCES_HISTORY))
+@command(
+    "XADD",
+    arity=-5,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="stream",
+    since="5.0.0",
+    summary="Add an entry to a stream",
+    tips="nondeterministic_output",
+    key_notes="UPDATE, as it may trim, too",
+    complexity="O(1), and O(N) to trim N entries",
+    syntax=f"key [NOMKSTREAM@6.2.0] {REFERENCES_SYNTAX} [trim: {_TRIM_SYNTAX}] (id_or_auto: auto_id=* | id) "
+    "(field_value: field value)...",
+    history=(
+        "6.2.0 Takes `NOMKSTREAM`, `MINID` and `LIMIT`",
+        "7.0.0 Takes ids of the form `<ms>-*`",
+        _REFERENCES_HISTORY,
+    ),
+)
 def xadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     at, trim, must_exist = _options(args, adds=True)
     new_id = NewId.parse(args[at]) if at < len(args) else NewId(None, None)
@@ -157,10 +167,20 @@ def xadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return shown(entry_id)
 
 
-@command("XTRIM", arity=-4, flags="write", keys=(1, 1, 1), access="RW delete", group="stream", since="5.0.0",
-         summary="Remove the first entries of a stream", complexity="O(N) for N entries removed",
-         tips="nondeterministic_output", syntax=f"key (trim: {_TRIM_SYNTAX} {REFERENCES_SYNTAX})",
-         history=("6.2.0 Takes `MINID` and `LIMIT`", _REFERENCES_HISTORY))
+@command(
+    "XTRIM",
+    arity=-4,
+    flags="write",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="stream",
+    since="5.0.0",
+    summary="Remove the first entries of a stream",
+    complexity="O(N) for N entries removed",
+    tips="nondeterministic_output",
+    syntax=f"key (trim: {_TRIM_SYNTAX} {REFERENCES_SYNTAX})",
+    history=("6.2.0 Takes `MINID` and `LIMIT`", _REFERENCES_HISTORY),
+)
 def xtrim(db: Db, args: list[bytes], ctx: Context) -> Reply:
     _, trim, _ = _options(args, adds=False)
     stream = db.collection(StreamValue, args[1])
@@ -172,10 +192,18 @@ def xtrim(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return removed
 
 
-@command("XSETID", arity=-3, flags="write denyoom fast", keys=(1, 1, 1), access="RW update", group="stream",
-         since="5.0.0", summary="Set the last id of a stream",
-         syntax="key last-id [ENTRIESADDED entries_added:integer@7.0.0] [MAXDELETEDID max_deleted_entry_id@7.0.0]",
-         history=("7.0.0 Takes `ENTRIESADDED` and `MAXDELETEDID`",))
+@command(
+    "XSETID",
+    arity=-3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="stream",
+    since="5.0.0",
+    summary="Set the last id of a stream",
+    syntax="key last-id [ENTRIESADDED entries_added:integer@7.0.0] [MAXDELETEDID max_deleted_entry_id@7.0.0]",
+    history=("7.0.0 Takes `ENTRIESADDED` and `MAXDELETEDID`",),
+)
 def xsetid(db: Db, args: list[bytes], ctx: Context) -> Reply:
     last_id, added, deleted = parse_id(args[2]), None, ID_MIN
     for at in range(3, len(args), 2):
@@ -207,8 +235,17 @@ def xsetid(db: Db, args: list[bytes], ctx: Context) -> Reply:
 # --- reading ---
 
 
-@command("XLEN", arity=2, flags="readonly fast", keys=(1, 1, 1), access="RO", group="stream", since="5.0.0",
-         summary="Count the entries of a stream", syntax="key")
+@command(
+    "XLEN",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO",
+    group="stream",
+    since="5.0.0",
+    summary="Count the entries of a stream",
+    syntax="key",
+)
 def xlen(db: Db, args: list[bytes], ctx: Context) -> Reply:
     stream = db.collection(StreamValue, args[1])
     return 0 if stream is None else len(stream)
@@ -233,16 +270,36 @@ def _range(db: Db, args: list[bytes], start: bytes, end: bytes, *, backwards: bo
 _RANGE_COMPLEXITY: Final = "O(N) for N entries returned"
 
 
-@command("XRANGE", arity=-4, flags="readonly", keys=(1, 1, 1), access="RO access", group="stream", since="5.0.0",
-         summary="Read the entries between two ids", complexity=_RANGE_COMPLEXITY,
-         syntax="key start end [COUNT count:integer]", history=("6.2.0 Takes ids behind `(`, which are left out",))
+@command(
+    "XRANGE",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="stream",
+    since="5.0.0",
+    summary="Read the entries between two ids",
+    complexity=_RANGE_COMPLEXITY,
+    syntax="key start end [COUNT count:integer]",
+    history=("6.2.0 Takes ids behind `(`, which are left out",),
+)
 def xrange_(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _range(db, args, args[2], args[3], backwards=False)
 
 
-@command("XREVRANGE", arity=-4, flags="readonly", keys=(1, 1, 1), access="RO access", group="stream", since="5.0.0",
-         summary="Read the entries between two ids, the last one first", complexity=_RANGE_COMPLEXITY,
-         syntax="key end start [COUNT count:integer]", history=("6.2.0 Takes ids behind `(`, which are left out",))
+@command(
+    "XREVRANGE",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="stream",
+    since="5.0.0",
+    summary="Read the entries between two ids, the last one first",
+    complexity=_RANGE_COMPLEXITY,
+    syntax="key end start [COUNT count:integer]",
+    history=("6.2.0 Takes ids behind `(`, which are left out",),
+)
 def xrevrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _range(db, args, args[3], args[2], backwards=True)
 
@@ -291,9 +348,7 @@ def reading_of(args: Sequence[bytes]) -> Reading:
         elif word in _OF_GROUPS and left >= _OF_GROUPS[word]:
             if name != "XREADGROUP":
                 option = word.decode()
-                raise errors.generic(
-                    f"The {option} option is only supported by XREADGROUP. You called XREAD instead."
-                )
+                raise errors.generic(f"The {option} option is only supported by XREADGROUP. You called XREAD instead.")
             if word == b"NOACK":
                 acknowledges = True
             elif word == b"CLAIM":
@@ -323,11 +378,18 @@ def read_reply(found: Iterable[tuple[bytes, list[Reply]]]) -> Reply:
     return PairMap(pairs) if pairs else NULL_ARRAY
 
 
-@command("XREAD", arity=-4, flags="readonly blocking movablekeys", group="stream", since="5.0.0",
-         key_specs=(KeySpec(1, -1, 1, ("RO", "access"), keyword="STREAMS"),),
-         summary="Read the entries of streams behind some ids, or wait for one", complexity=_RANGE_COMPLEXITY,
-         syntax="[COUNT count:integer] [BLOCK milliseconds:integer] STREAMS (streams: key... id...)",
-         history=("7.4.0 Takes `+` for the last entry",))
+@command(
+    "XREAD",
+    arity=-4,
+    flags="readonly blocking movablekeys",
+    group="stream",
+    since="5.0.0",
+    key_specs=(KeySpec(1, -1, 1, ("RO", "access"), keyword="STREAMS"),),
+    summary="Read the entries of streams behind some ids, or wait for one",
+    complexity=_RANGE_COMPLEXITY,
+    syntax="[COUNT count:integer] [BLOCK milliseconds:integer] STREAMS (streams: key... id...)",
+    history=("7.4.0 Takes `+` for the last entry",),
+)
 def xread(db: Db, args: list[bytes], ctx: Context) -> Reply:
     reading = reading_of(args)
     found: list[tuple[bytes, list[Reply]]] = []

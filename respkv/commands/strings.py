@@ -86,16 +86,27 @@ def _often(known: AbstractSet[bytes], *args: bytes) -> Options:
     return Options.parse(args, known)
 
 
-@command("SET", arity=-3, flags="write denyoom", keys=(1, 1, 1), access="RW access update variable_flags",
-         key_notes="Reads only if `GET` is given", group="string", since="1.0.0", summary="Set a string",
-         syntax=f"key value [condition: NX | XX | {COMPARED}]@2.6.12 [GET@6.2.0] "
-                "[expiration: EX seconds:integer@2.6.12 | PX milliseconds:integer@2.6.12 | "
-                "EXAT unix-time-seconds:unix-time@6.2.0 | PXAT unix-time-milliseconds:unix-time@6.2.0 | KEEPTTL@6.0.0]",
-         history=("2.6.12 Takes `NX`, `XX`, `EX` and `PX`",
-                  "6.0.0 Takes `KEEPTTL`",
-                  "6.2.0 Takes `EXAT`, `PXAT` and `GET`",
-                  "7.0.0 Takes `GET` together with `NX`",
-                  "8.4.0 Takes `IFEQ`, `IFNE`, `IFDEQ` and `IFDNE`"))
+@command(
+    "SET",
+    arity=-3,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    access="RW access update variable_flags",
+    key_notes="Reads only if `GET` is given",
+    group="string",
+    since="1.0.0",
+    summary="Set a string",
+    syntax=f"key value [condition: NX | XX | {COMPARED}]@2.6.12 [GET@6.2.0] "
+    "[expiration: EX seconds:integer@2.6.12 | PX milliseconds:integer@2.6.12 | "
+    "EXAT unix-time-seconds:unix-time@6.2.0 | PXAT unix-time-milliseconds:unix-time@6.2.0 | KEEPTTL@6.0.0]",
+    history=(
+        "2.6.12 Takes `NX`, `XX`, `EX` and `PX`",
+        "6.0.0 Takes `KEEPTTL`",
+        "6.2.0 Takes `EXAT`, `PXAT` and `GET`",
+        "7.0.0 Takes `GET` together with `NX`",
+        "8.4.0 Takes `IFEQ`, `IFNE`, `IFDEQ` and `IFDNE`",
+    ),
+)
 def set_(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key, value = args[1], args[2]
     if len(args) == 3:
@@ -123,8 +134,17 @@ def _notify_set(db: Db, key: bytes, *, expires: bool) -> None:
         db.notify(GENERIC, b"expire", key)
 
 
-@command("SETNX", arity=3, flags="write denyoom fast", keys=(1, 1, 1), access="OW insert", group="string",
-         since="1.0.0", summary="Set a string unless the key exists", syntax="key value")
+@command(
+    "SETNX",
+    arity=3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="OW insert",
+    group="string",
+    since="1.0.0",
+    summary="Set a string unless the key exists",
+    syntax="key value",
+)
 def setnx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if db.exists(args[1]):
         return 0
@@ -133,31 +153,67 @@ def setnx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return 1
 
 
-@command("SETEX", arity=4, flags="write denyoom", keys=(1, 1, 1), access="OW update", group="string", since="2.0.0",
-         summary="Set a string that expires after some seconds", syntax="key seconds:integer value")
+@command(
+    "SETEX",
+    arity=4,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    access="OW update",
+    group="string",
+    since="2.0.0",
+    summary="Set a string that expires after some seconds",
+    syntax="key seconds:integer value",
+)
 def setex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     db.set_string(args[1], args[3], expire_at("setex", args[2], 1000, db.now_ms))
     _notify_set(db, args[1], expires=True)
     return OK
 
 
-@command("PSETEX", arity=4, flags="write denyoom", keys=(1, 1, 1), access="OW update", group="string", since="2.6.0",
-         summary="Set a string that expires after some milliseconds", syntax="key milliseconds:integer value")
+@command(
+    "PSETEX",
+    arity=4,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    access="OW update",
+    group="string",
+    since="2.6.0",
+    summary="Set a string that expires after some milliseconds",
+    syntax="key milliseconds:integer value",
+)
 def psetex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     db.set_string(args[1], args[3], expire_at("psetex", args[2], 1, db.now_ms))
     _notify_set(db, args[1], expires=True)
     return OK
 
 
-@command("GET", arity=2, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="string", since="1.0.0",
-         summary="Read a string", syntax="key")
+@command(
+    "GET",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="string",
+    since="1.0.0",
+    summary="Read a string",
+    syntax="key",
+)
 def get(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return db.string(args[1])
 
 
-@command("GETSET", arity=3, flags="write denyoom fast", keys=(1, 1, 1), access="RW access update", group="string",
-         since="1.0.0", summary="Replace a string and return the old one", syntax="key value",
-         deprecated="6.2.0 `SET` with `GET`")
+@command(
+    "GETSET",
+    arity=3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW access update",
+    group="string",
+    since="1.0.0",
+    summary="Replace a string and return the old one",
+    syntax="key value",
+    deprecated="6.2.0 `SET` with `GET`",
+)
 def getset(db: Db, args: list[bytes], ctx: Context) -> Reply:
     old = db.read_string(args[1])
     db.set_string(args[1], args[2])
@@ -165,8 +221,17 @@ def getset(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return old
 
 
-@command("GETDEL", arity=2, flags="write fast", keys=(1, 1, 1), access="RW access delete", group="string",
-         since="6.2.0", summary="Read a string and delete it", syntax="key")
+@command(
+    "GETDEL",
+    arity=2,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW access delete",
+    group="string",
+    since="6.2.0",
+    summary="Read a string and delete it",
+    syntax="key",
+)
 def getdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
     old = db.read_string(args[1])
     if old is not None:
@@ -175,11 +240,19 @@ def getdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return old
 
 
-@command("GETEX", arity=-2, flags="write fast", keys=(1, 1, 1), access="RW access update",
-         key_notes="Writes when the expiry changes", group="string", since="6.2.0",
-         summary="Read a string and change when it expires",
-         syntax="key [expiration: EX seconds:integer | PX milliseconds:integer | "
-                "EXAT unix-time-seconds:unix-time | PXAT unix-time-milliseconds:unix-time | PERSIST]")
+@command(
+    "GETEX",
+    arity=-2,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW access update",
+    key_notes="Writes when the expiry changes",
+    group="string",
+    since="6.2.0",
+    summary="Read a string and change when it expires",
+    syntax="key [expiration: EX seconds:integer | PX milliseconds:integer | "
+    "EXAT unix-time-seconds:unix-time | PXAT unix-time-milliseconds:unix-time | PERSIST]",
+)
 def getex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key = args[1]
     options = _options(args[2:], _GETEX_OPTIONS)
@@ -196,17 +269,35 @@ def getex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return value
 
 
-@command("APPEND", arity=3, flags="write denyoom fast", keys=(1, 1, 1), access="RW insert", group="string",
-         since="2.0.0", summary="Add to the end of a string", complexity="O(1) for a short addition",
-         syntax="key value")
+@command(
+    "APPEND",
+    arity=3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW insert",
+    group="string",
+    since="2.0.0",
+    summary="Add to the end of a string",
+    complexity="O(1) for a short addition",
+    syntax="key value",
+)
 def append(db: Db, args: list[bytes], ctx: Context) -> Reply:
     length = db.append_to(args[1], args[2], ctx.value_bytes_max)
     db.notify(STRING, b"append", args[1])
     return length
 
 
-@command("STRLEN", arity=2, flags="readonly fast", keys=(1, 1, 1), access="RO", group="string", since="2.2.0",
-         summary="Tell how long a string is", syntax="key")
+@command(
+    "STRLEN",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO",
+    group="string",
+    since="2.2.0",
+    summary="Tell how long a string is",
+    syntax="key",
+)
 def strlen(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return db.string_length(args[1]) or 0
 
@@ -221,28 +312,62 @@ def _add(db: Db, key: bytes, increment: int) -> int:
     return value
 
 
-@command("INCR", arity=2, flags="write denyoom fast", keys=(1, 1, 1), access="RW access update", group="string",
-         since="1.0.0", summary="Add one to an integer", syntax="key")
+@command(
+    "INCR",
+    arity=2,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW access update",
+    group="string",
+    since="1.0.0",
+    summary="Add one to an integer",
+    syntax="key",
+)
 def incr(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _add(db, args[1], 1)
 
 
-@command("DECR", arity=2, flags="write denyoom fast", keys=(1, 1, 1), access="RW access update", group="string",
-         since="1.0.0", summary="Subtract one from an integer", syntax="key")
+@command(
+    "DECR",
+    arity=2,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW access update",
+    group="string",
+    since="1.0.0",
+    summary="Subtract one from an integer",
+    syntax="key",
+)
 def decr(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _add(db, args[1], -1)
 
 
-@command("INCRBY", arity=3, flags="write denyoom fast", keys=(1, 1, 1), access="RW access update", group="string",
-         since="1.0.0", summary="Add to an integer",
-         syntax="key increment:integer")
+@command(
+    "INCRBY",
+    arity=3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW access update",
+    group="string",
+    since="1.0.0",
+    summary="Add to an integer",
+    syntax="key increment:integer",
+)
 def incrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _add(db, args[1], integer(args[2]))
 
 
-@command("DECRBY", arity=3, flags="write denyoom fast", keys=(1, 1, 1), access="RW access update", group="string",
-         since="1.0.0", summary="Subtract from an integer",
-         syntax="key decrement:integer")
+@command(
+    "DECRBY",
+    arity=3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW access update",
+    group="string",
+    since="1.0.0",
+    summary="Subtract from an integer",
+    syntax="key decrement:integer",
+)
 def decrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
     decrement = integer(args[2])
     if decrement == INT_MIN:
@@ -250,9 +375,17 @@ def decrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _add(db, args[1], -decrement)
 
 
-@command("INCRBYFLOAT", arity=3, flags="write denyoom fast", keys=(1, 1, 1), access="RW access update",
-         group="string", since="2.6.0", summary="Add to a floating-point number",
-         syntax="key increment:double")
+@command(
+    "INCRBYFLOAT",
+    arity=3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW access update",
+    group="string",
+    since="2.6.0",
+    summary="Add to a floating-point number",
+    syntax="key increment:double",
+)
 def incrbyfloat(db: Db, args: list[bytes], ctx: Context) -> Reply:
     old, expire_at_ms = db.string_and_expiry(args[1])
     value = longdouble.parse(b"0" if old is None else old)
@@ -268,9 +401,20 @@ def incrbyfloat(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return text
 
 
-@command("MGET", arity=-2, flags="readonly fast", keys=(1, -1, 1), access="RO access", group="string",
-         since="1.0.0", summary="Read several strings", tips="request_policy:multi_shard",
-         complexity="O(N) for N keys", spread=MGET, syntax="key...")
+@command(
+    "MGET",
+    arity=-2,
+    flags="readonly fast",
+    keys=(1, -1, 1),
+    access="RO access",
+    group="string",
+    since="1.0.0",
+    summary="Read several strings",
+    tips="request_policy:multi_shard",
+    complexity="O(N) for N keys",
+    spread=MGET,
+    syntax="key...",
+)
 def mget(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return db.strings(args[1:])
 
@@ -282,10 +426,20 @@ def _set_all(db: Db, keys: list[bytes], values: list[bytes]) -> None:
             db.notify(STRING, b"set", key)
 
 
-@command("MSET", arity=-3, flags="write denyoom", keys=(1, -1, 2), access="OW update", group="string",
-         since="1.0.1", summary="Set several strings",
-         tips="request_policy:multi_shard response_policy:all_succeeded",
-         complexity="O(N) for N keys", spread=MSET, syntax="(key_value: key value)...")
+@command(
+    "MSET",
+    arity=-3,
+    flags="write denyoom",
+    keys=(1, -1, 2),
+    access="OW update",
+    group="string",
+    since="1.0.1",
+    summary="Set several strings",
+    tips="request_policy:multi_shard response_policy:all_succeeded",
+    complexity="O(N) for N keys",
+    spread=MSET,
+    syntax="(key_value: key value)...",
+)
 def mset(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if len(args) % 2 == 0:
         raise errors.arity("mset")
@@ -293,10 +447,19 @@ def mset(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK
 
 
-@command("MSETNX", arity=-3, flags="write denyoom", keys=(1, -1, 2), access="OW insert", group="string",
-         since="1.0.1", summary="Set several strings unless one of the keys exists",
-         tips="request_policy:multi_shard response_policy:agg_min",
-         complexity="O(N) for N keys", syntax="(key_value: key value)...")
+@command(
+    "MSETNX",
+    arity=-3,
+    flags="write denyoom",
+    keys=(1, -1, 2),
+    access="OW insert",
+    group="string",
+    since="1.0.1",
+    summary="Set several strings unless one of the keys exists",
+    tips="request_policy:multi_shard response_policy:agg_min",
+    complexity="O(N) for N keys",
+    syntax="(key_value: key value)...",
+)
 def msetnx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if len(args) % 2 == 0:
         raise errors.arity("msetnx")
@@ -306,13 +469,20 @@ def msetnx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return 1
 
 
-@command("MSETEX", arity=-4, flags="write denyoom movablekeys", group="string", since="8.4.0",
-         key_specs=(counted_keys(1, "OW update", step=2),), complexity="O(N) for N keys",
-         summary="Set several strings together, with one expiry and condition for all",
-         tips="request_policy:multi_shard response_policy:all_succeeded",
-         syntax="numkeys:integer (data: key value)... [condition: NX | XX] "
-                "[expiration: EX seconds:integer | PX milliseconds:integer | EXAT unix-time-seconds:unix-time | "
-                "PXAT unix-time-milliseconds:unix-time | KEEPTTL]")
+@command(
+    "MSETEX",
+    arity=-4,
+    flags="write denyoom movablekeys",
+    group="string",
+    since="8.4.0",
+    key_specs=(counted_keys(1, "OW update", step=2),),
+    complexity="O(N) for N keys",
+    summary="Set several strings together, with one expiry and condition for all",
+    tips="request_policy:multi_shard response_policy:all_succeeded",
+    syntax="numkeys:integer (data: key value)... [condition: NX | XX] "
+    "[expiration: EX seconds:integer | PX milliseconds:integer | EXAT unix-time-seconds:unix-time | "
+    "PXAT unix-time-milliseconds:unix-time | KEEPTTL]",
+)
 def msetex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     count = at_least(1, args[1], "invalid numkeys value")
     if count > INT32_MAX:

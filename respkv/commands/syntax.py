@@ -122,7 +122,7 @@ class _Parser:
         elif any(len(each) != 1 for each in alternatives):
             raise self.error("an alternative, or what is in brackets without a name, is not one argument")
         elif name:
-            found = Argument(name, "oneof", arguments=tuple(each for each, in alternatives))
+            found = Argument(name, "oneof", arguments=tuple(each for (each,) in alternatives))
         elif len(alternatives) == 1 and opening == "[":
             found = alternatives[0][0]
         else:

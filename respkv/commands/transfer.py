@@ -41,25 +41,50 @@ def _rename(db: Db, args: list[bytes], *, only_new: bool) -> bool:
     return True
 
 
-@command("RENAME", arity=3, flags="write", keys=(1, 2, 1), group="generic", since="1.0.0",
-         summary="Give a key another name",
-         key_specs=(KeySpec(1, 0, 1, ("RW", "access", "delete")), KeySpec(2, 0, 1, ("OW", "update"))),
-         syntax="key newkey:key#1")
+@command(
+    "RENAME",
+    arity=3,
+    flags="write",
+    keys=(1, 2, 1),
+    group="generic",
+    since="1.0.0",
+    summary="Give a key another name",
+    key_specs=(KeySpec(1, 0, 1, ("RW", "access", "delete")), KeySpec(2, 0, 1, ("OW", "update"))),
+    syntax="key newkey:key#1",
+)
 def rename(db: Db, args: list[bytes], ctx: Context) -> Reply:
     _rename(db, args, only_new=False)
     return OK
 
 
-@command("RENAMENX", arity=3, flags="write fast", keys=(1, 2, 1), group="generic", since="1.0.0",
-         key_specs=(KeySpec(1, 0, 1, ("RW", "access", "delete")), KeySpec(2, 0, 1, ("OW", "insert"))),
-         summary="Give a key another name unless that is taken", syntax="key newkey:key#1",
-         history=("3.2.0 Answers 0 instead of an error for two equal names",))
+@command(
+    "RENAMENX",
+    arity=3,
+    flags="write fast",
+    keys=(1, 2, 1),
+    group="generic",
+    since="1.0.0",
+    key_specs=(KeySpec(1, 0, 1, ("RW", "access", "delete")), KeySpec(2, 0, 1, ("OW", "insert"))),
+    summary="Give a key another name unless that is taken",
+    syntax="key newkey:key#1",
+    history=("3.2.0 Answers 0 instead of an error for two equal names",),
+)
 def renamenx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return int(_rename(db, args, only_new=True))
 
 
-@command("MOVE", arity=3, flags="write fast", keys=(1, 1, 1), access="RW access update", group="generic",
-         since="1.0.0", summary="Move a key to another database", syntax="key db:integer", rewrites=True)
+@command(
+    "MOVE",
+    arity=3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW access update",
+    group="generic",
+    since="1.0.0",
+    summary="Move a key to another database",
+    syntax="key db:integer",
+    rewrites=True,
+)
 def move(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key, there = args[1], db.database(database(args[2]))
     if there is db:
@@ -72,9 +97,19 @@ def move(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return 1
 
 
-@command("SWAPDB", arity=3, flags="write fast", group="server", since="4.0.0", categories="keyspace dangerous",
-         summary="Swap two databases that do not hold many keys", spread=FLUSH,
-         complexity="O(N) for N keys in both", syntax="index1:integer index2:integer", rewrites=True)
+@command(
+    "SWAPDB",
+    arity=3,
+    flags="write fast",
+    group="server",
+    since="4.0.0",
+    categories="keyspace dangerous",
+    summary="Swap two databases that do not hold many keys",
+    spread=FLUSH,
+    complexity="O(N) for N keys in both",
+    syntax="index1:integer index2:integer",
+    rewrites=True,
+)
 def swapdb(db: Db, args: list[bytes], ctx: Context) -> Reply:
     first, second = (db.database(database(text)) for text in args[1:])
     if first is second:
@@ -93,10 +128,18 @@ def swapdb(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK
 
 
-@command("COPY", arity=-3, flags="write denyoom", keys=(1, 2, 1), group="generic", since="6.2.0",
-         summary="Copy a value to another key",
-         key_specs=(KeySpec(1, 0, 1, ("RO", "access")), KeySpec(2, 0, 1, ("OW", "update"))),
-         complexity="O(N) for N bytes", syntax="source:key destination:key#1 [DB destination-db:integer] [REPLACE]")
+@command(
+    "COPY",
+    arity=-3,
+    flags="write denyoom",
+    keys=(1, 2, 1),
+    group="generic",
+    since="6.2.0",
+    summary="Copy a value to another key",
+    key_specs=(KeySpec(1, 0, 1, ("RO", "access")), KeySpec(2, 0, 1, ("OW", "update"))),
+    complexity="O(N) for N bytes",
+    syntax="source:key destination:key#1 [DB destination-db:integer] [REPLACE]",
+)
 def copy(db: Db, args: list[bytes], ctx: Context) -> Reply:
     source, target = args[1], args[2]
     there, replace = db, False
@@ -118,9 +161,19 @@ def copy(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return 1
 
 
-@command("DUMP", arity=2, flags="readonly", keys=(1, 1, 1), access="RO access", group="generic", since="2.6.0",
-         summary="Pack a value for RESTORE", tips="nondeterministic_output",
-         complexity="O(1) to find the key, then O(N) for N bytes", syntax="key")
+@command(
+    "DUMP",
+    arity=2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="generic",
+    since="2.6.0",
+    summary="Pack a value for RESTORE",
+    tips="nondeterministic_output",
+    complexity="O(1) to find the key, then O(N) for N bytes",
+    syntax="key",
+)
 def dump(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.any_collection(args[1])
     if isinstance(value, HashValue):
@@ -176,10 +229,20 @@ _RESTORE_HISTORY = (
 )
 
 
-@command("RESTORE", arity=-4, flags="write denyoom", keys=(1, 1, 1), access="OW update", group="generic",
-         since="2.6.0", categories="dangerous",
-         summary="Make a key from a payload of DUMP", complexity=_RESTORE_COMPLEXITY,
-         syntax=_RESTORE_SYNTAX, history=_RESTORE_HISTORY)
+@command(
+    "RESTORE",
+    arity=-4,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    access="OW update",
+    group="generic",
+    since="2.6.0",
+    categories="dangerous",
+    summary="Make a key from a payload of DUMP",
+    complexity=_RESTORE_COMPLEXITY,
+    syntax=_RESTORE_SYNTAX,
+    history=_RESTORE_HISTORY,
+)
 def restore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key, payload = args[1], args[3]
     options = _restore_options(args)
@@ -214,9 +277,20 @@ def restore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK
 
 
-@command("RESTORE-ASKING", arity=-4, flags="write denyoom asking", keys=(1, 1, 1), access="OW update", group="server",
-         since="3.0.0", categories="keyspace dangerous",
-         summary="Do the same as RESTORE, for tools that move slots", complexity=_RESTORE_COMPLEXITY,
-         syntax=_RESTORE_SYNTAX, history=_RESTORE_HISTORY, doc_flags="syscmd")
+@command(
+    "RESTORE-ASKING",
+    arity=-4,
+    flags="write denyoom asking",
+    keys=(1, 1, 1),
+    access="OW update",
+    group="server",
+    since="3.0.0",
+    categories="keyspace dangerous",
+    summary="Do the same as RESTORE, for tools that move slots",
+    complexity=_RESTORE_COMPLEXITY,
+    syntax=_RESTORE_SYNTAX,
+    history=_RESTORE_HISTORY,
+    doc_flags="syscmd",
+)
 def restore_asking(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return restore(db, args, ctx)

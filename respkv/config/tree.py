@@ -131,9 +131,7 @@ class Config:
     unixsocketperm: str = option("0", "unixsocketperm", permissions, "Its mode, in octal digits; 0 leaves it alone.")
     databases: int = option(16, "databases", integer(1, 16), "Databases of the standalone view, for SELECT.")
     cluster_databases: int = option(1, "cluster-databases", integer(1, 16), "The same for the cluster view.")
-    maxclients: int = option(
-        10_000, "maxclients", integer(1, UINT_MAX), "Most client connections at once.", live=True
-    )
+    maxclients: int = option(10_000, "maxclients", integer(1, UINT_MAX), "Most client connections at once.", live=True)
     timeout_s: int = option(
         0, "timeout", integer(0, INT_MAX), "Seconds after which an idle client is closed; 0 is never.", live=True
     )
@@ -314,7 +312,10 @@ class Config:
         True, "latency-tracking", yes_no, "Whether to keep how long commands took, by command.", live=True
     )
     latency_percentiles: tuple[float, ...] = option(
-        (50.0, 99.0, 99.9), "latency-tracking-info-percentiles", percentiles, "What INFO latencystats shows.",
+        (50.0, 99.0, 99.9),
+        "latency-tracking-info-percentiles",
+        percentiles,
+        "What INFO latencystats shows.",
         live=True,
     )
     enable_debug_command: str = option(
@@ -324,7 +325,10 @@ class Config:
         True, "enable-scripts", yes_no, "Whether there are EVAL, SCRIPT, FUNCTION and the like.", own=True
     )
     busy_reply_threshold_ms: int = option(
-        5000, "busy-reply-threshold", integer(0, LONG_MAX), "Milliseconds that writes wait for a script; 0 is no end.",
+        5000,
+        "busy-reply-threshold",
+        integer(0, LONG_MAX),
+        "Milliseconds that writes wait for a script; 0 is no end.",
         live=True,
     )
     metrics_port: int = option(0, "metrics-port", PORT_OR_ZERO, "Port of the Prometheus endpoint; 0 is off.", own=True)

@@ -111,4 +111,3 @@ def random_volatile(db: Db, wanted: int, rng: random.Random) -> list[bytes]:
     expires = db.cask.expires
     found = list(expires) if len(expires) <= wanted else db.deadlines.sample(wanted, rng)
     return [key for key in found if timed_key(key) is None]
-

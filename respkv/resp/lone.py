@@ -29,12 +29,7 @@ def lone_command(data: bytes) -> list[bytes] | None:
     count = len(words)
     if count == _WORDS_OF_TWO:
         stars, name_bytes, name, key_bytes, key, rest = words
-        if (
-            stars == b"*2"
-            and not rest
-            and _length_of(name_bytes) == len(name)
-            and _length_of(key_bytes) == len(key)
-        ):
+        if stars == b"*2" and not rest and _length_of(name_bytes) == len(name) and _length_of(key_bytes) == len(key):
             return [name, key]
     elif count == _WORDS_OF_THREE:
         stars, name_bytes, name, key_bytes, key, value_bytes, value, rest = words

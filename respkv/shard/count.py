@@ -59,9 +59,7 @@ def settled(config: Config) -> Config:
 
 
 def _with_shards(config: Config, shards: int, *, is_guess: bool) -> Config:
-    return dataclasses.replace(
-        config, cluster=dataclasses.replace(config.cluster, shards=shards, shards_open=is_guess)
-    )
+    return dataclasses.replace(config, cluster=dataclasses.replace(config.cluster, shards=shards, shards_open=is_guess))
 
 
 def _of_data(config: Config, said: int | None) -> int | None:

@@ -40,9 +40,7 @@ TELL_AFTER_S = 0.1  # other nodes are told that a run takes long, and again each
 HELD_BYTES_MAX = 64 << 10  # what is longer is worth an entry
 
 
-def _propose_changes(
-    group: Group, now_ms: int, origins: list[Origin], changes: Changes
-) -> tuple[int, Columns | None]:
+def _propose_changes(group: Group, now_ms: int, origins: list[Origin], changes: Changes) -> tuple[int, Columns | None]:
     """Proposes what a run has written. Returns the entry's index, and its records if they are not long."""
     if changes.value_bytes <= LONG_BYTES:
         columns = changes.batch.columns()

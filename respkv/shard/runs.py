@@ -47,6 +47,7 @@ def sent_alike(sent: list[bytes], args: list[bytes]) -> list[bytes]:
     """`args` as the client would have sent them that has `sent` this."""
     return [*sent[:2], *args] if sent[0] == BY_OP else args
 
+
 AS_OP: Final = b"\0as"
 """`AS_OP, user, command...`: a script, or a transaction with some, of a user who may not do everything."""
 

@@ -231,6 +231,7 @@ def _spec_of(words: list[bytes]) -> Spec:
     except RespError as error:
         unknown = "unknown subcommand" in error.text
         raise errors.generic(
-            "Unknown Redis command called from script" if unknown
+            "Unknown Redis command called from script"
+            if unknown
             else "Wrong number of args calling Redis command from script"
         ) from None

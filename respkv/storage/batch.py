@@ -377,7 +377,6 @@ def _is_gone(state: State) -> bool:
     return state is GONE or state is EXPIRED
 
 
-
 def _value(state: Written) -> bytes:
     return state if isinstance(state, bytes) else state.value
 

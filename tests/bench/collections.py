@@ -113,9 +113,7 @@ def measure(directory: Path, name: str, items: int) -> Iterator[str]:
         empty = private_bytes(target)
         _fill(target.port, name, "key", items)
         redis = (private_bytes(target) - empty) / items
-    start = partial(
-        start_respkv_single, directory, appendfsync="no", JOURNAL_KEEP_BYTES="1mb", COLLECTION_MEMORY="90%"
-    )
+    start = partial(start_respkv_single, directory, appendfsync="no", JOURNAL_KEEP_BYTES="1mb", COLLECTION_MEMORY="90%")
     with start() as target:
         time.sleep(SETTLE_S)
         empty = private_bytes(target)

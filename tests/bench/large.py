@@ -178,9 +178,7 @@ def _terms(cluster: TestCluster) -> list[tuple[int, str]]:
     return [(shard, fields["term"]) for node in cluster.nodes for shard, fields in node.shards().items()]
 
 
-def _step(
-    cluster: TestCluster, what: str, shard: int, report: Callable[[Step], None], run: Callable[[], None]
-) -> None:
+def _step(cluster: TestCluster, what: str, shard: int, report: Callable[[Step], None], run: Callable[[], None]) -> None:
     others = [other for other in range(cluster.shard_count) if other != shard]
     pauses, peaks, before = Pauses(), dict[str, int](), _terms(cluster)
     with bystanders(cluster, pauses, others), watched_memory(cluster, peaks):

@@ -121,7 +121,9 @@ good_fields = spliced(
     max_size=8,
 )
 compressible = st.builds(
-    lambda unit, times, tail: unit * times + tail, st.binary(min_size=1, max_size=5), st.integers(0, 40),
+    lambda unit, times, tail: unit * times + tail,
+    st.binary(min_size=1, max_size=5),
+    st.integers(0, 40),
     st.binary(max_size=30),
 )
 strings = st.one_of(values, compressible)
@@ -144,12 +146,32 @@ collections = st.one_of(
 payloads = st.one_of(
     strings.map(lambda value: dump(STRING, value)),
     collections,
-    st.builds(payload, st.sampled_from([0, 0, 0, 22, 255]), st.sampled_from([
-        b"\xc0\x81", b"\xc1\x00\x80", b"\xc2\xff\xff\xff\x7f", b"\x40\x03abc", b"\x80\x00\x00\x00\x01a", b"\x00",
-        b"\x81" + bytes(7) + b"\x01a", b"\xc3\x03\x04\x01ab", b"\xc3\x05\x04\x03abcd", b"\x05abcd", b"\x82\x01a",
-        b"\xc3\x05\x05\x03abcd", b"\xc3\x05\x88\x03abcd", b"\x81" + b"\xff" * 8, b"\xc3\xc0\x05abcd", b"\xc2\xff",
-        b"\xc4", b"",
-    ])),
+    st.builds(
+        payload,
+        st.sampled_from([0, 0, 0, 22, 255]),
+        st.sampled_from(
+            [
+                b"\xc0\x81",
+                b"\xc1\x00\x80",
+                b"\xc2\xff\xff\xff\x7f",
+                b"\x40\x03abc",
+                b"\x80\x00\x00\x00\x01a",
+                b"\x00",
+                b"\x81" + bytes(7) + b"\x01a",
+                b"\xc3\x03\x04\x01ab",
+                b"\xc3\x05\x04\x03abcd",
+                b"\x05abcd",
+                b"\x82\x01a",
+                b"\xc3\x05\x05\x03abcd",
+                b"\xc3\x05\x88\x03abcd",
+                b"\x81" + b"\xff" * 8,
+                b"\xc3\xc0\x05abcd",
+                b"\xc2\xff",
+                b"\xc4",
+                b"",
+            ]
+        ),
+    ),
     st.builds(lambda whole, cut: whole[:cut], collections, st.integers(0, 20)),
     st.binary(max_size=12),
 )
@@ -250,8 +272,12 @@ commands = st.one_of(
     call(words(b"EXPIRE", b"PEXPIRE"), keys, relative, expire_options),
     call(words(b"EXPIREAT", b"PEXPIREAT"), keys, times, expire_options),
     call(words(b"KEYS"), st.sampled_from([b"*", b"**", b"?", b"[a-b]", b"\xff*"])),
-    call(words(b"SCAN"), st.sampled_from([b"0", b"0", b"", b"00", b"x", b" 0", b"1 "]), st.just([b"COUNT", b"100000"]),
-         scan_options),
+    call(
+        words(b"SCAN"),
+        st.sampled_from([b"0", b"0", b"", b"00", b"x", b" 0", b"1 "]),
+        st.just([b"COUNT", b"100000"]),
+        scan_options,
+    ),
     call(words(b"DBSIZE", b"RANDOMKEY")),
     call(words(b"FLUSHALL", b"FLUSHDB"), st.lists(words(b"SYNC", b"ASYNC", b"other"), max_size=2)),
     call(st.sampled_from(DATA_COMMANDS), st.lists(values, max_size=5)).filter(

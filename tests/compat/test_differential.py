@@ -81,9 +81,7 @@ def test_replies_equal_those_of_redis(redis: Target, ours: LocalTarget, script: 
 
 @settings(suppress_health_check=list(HealthCheck))
 @given(pairs=st.lists(st.tuples(floats, floats), min_size=1, max_size=20))
-def test_float_arithmetic_is_that_of_long_double(
-    redis: Target, ours: Target, pairs: list[tuple[bytes, bytes]]
-) -> None:
+def test_float_arithmetic_is_that_of_long_double(redis: Target, ours: Target, pairs: list[tuple[bytes, bytes]]) -> None:
     assert_same(redis, ours, [c for x, y in pairs for c in ([b"SET", b"a", x], [b"INCRBYFLOAT", b"a", y])])
 
 

@@ -225,9 +225,7 @@ def test_what_is_no_file_of_redis_is_refused(server: respkv.Server, theirs: redi
     assert "No such file" in run("import", tmp_path / "absent", "--url", server.url, status=1)
 
 
-def test_a_database_that_the_target_lacks_is_an_error(
-    server: respkv.Server, ours: redis.Redis, tmp_path: Path
-) -> None:
+def test_a_database_that_the_target_lacks_is_an_error(server: respkv.Server, ours: redis.Redis, tmp_path: Path) -> None:
     with running_redis(tmp_path, "--databases", "32") as port:
         redis.Redis(port=port, db=20).set("a", "1")
         assert "out of range" in run("import", f"redis://127.0.0.1:{port}", "--url", server.url, "--once", status=1)

@@ -264,4 +264,3 @@ def identities(rng: Random) -> None:
         assert identity.met(0, "n2") is None or isinstance(identity.met(0, "n2"), str)
     finally:
         shutil.rmtree(path)
-

@@ -99,8 +99,14 @@ class Wire:
 def links() -> Peers:
     async def make() -> Peers:
         return Peers(
-            TOPOLOGY, "n1", SECRET, "same", deliver=lambda peer, message: None, connected=lambda peer: None,
-            disconnected=lambda peer: None, dirty=lambda: None,
+            TOPOLOGY,
+            "n1",
+            SECRET,
+            "same",
+            deliver=lambda peer, message: None,
+            connected=lambda peer: None,
+            disconnected=lambda peer: None,
+            dirty=lambda: None,
         )
 
     made = asyncio.run(make())
@@ -404,8 +410,16 @@ class FuzzedNode:
         flags = {"dir": str(path), "journal-segment-bytes": "64kb", "segment-bytes": "64kb", "read-cache-bytes": "0"}
         self.sent: list[Any] = []
         self.replica = Replica(
-            Shard(0, (0,), ("n1", *PEERS)), "n1", load(environ={}, flags=flags), self.journal, send=self._send,
-            wake=lambda _: None, worker=AtOnce(), fatal=_fatal, disk=Disk(), now=lambda: 0.0,  # type: ignore[arg-type]
+            Shard(0, (0,), ("n1", *PEERS)),
+            "n1",
+            load(environ={}, flags=flags),
+            self.journal,
+            send=self._send,
+            wake=lambda _: None,
+            worker=AtOnce(),
+            fatal=_fatal,
+            disk=Disk(),
+            now=lambda: 0.0,  # type: ignore[arg-type]
         )
         self.acks = Acks("n1", [self.replica.proposer], self._send)
         self.evictor = Evictor("n1", [self.replica.proposer], [self.replica], lambda _: None, lambda *_: None)

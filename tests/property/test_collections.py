@@ -40,9 +40,7 @@ class World:
 
     def open(self) -> None:
         file_bytes = self.rng.choice((30_000, 1 << 20))
-        self.cask = Bitcask(
-            self.path, **LAYOUT, segment_bytes=file_bytes
-        )
+        self.cask = Bitcask(self.path, **LAYOUT, segment_bytes=file_bytes)
         self.db = Db(self.cask)
         self.db.now_ms = 1_700_000_000_000
         self.db.pages.limit(self.rng.choice((1 << 10, 1 << 14, 1 << 28)))
@@ -140,7 +138,6 @@ class World:
                 order = sorted((score, member) for member, score in expected.items())
                 assert value.slice(at, at + 9) == [(member, score) for score, member in order[at : at + 9]]
                 assert value.position(order[at]) == at
-
 
     def sweep(self) -> None:
         """Removes what is left of collections that are gone."""

@@ -118,7 +118,6 @@ class World:
                 }
                 assert dict(value.expiries()) == {name: at_ms for name, (_, at_ms) in expected.items() if at_ms}
 
-
     def check_single_fields(self) -> None:
         """They can be read while others wait to be removed."""
         for key, fields in self.model.items():

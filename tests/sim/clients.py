@@ -272,5 +272,3 @@ def _sent(args: Sequence[bytes]) -> list[Sequence[bytes]]:
 
 def _encoded(args: Sequence[bytes]) -> bytes:
     return b"*%d\r\n" % len(args) + b"".join(b"$%d\r\n%s\r\n" % (len(arg), arg) for arg in args)
-
-

@@ -241,9 +241,7 @@ class _Return:
 class _Search:
     """One group of keys. Depth first: what is done is done as late and with as few unknown operations as possible."""
 
-    def __init__(
-        self, keys: tuple[bytes, ...], operations: list[Operation], steps_max: int, *, expiry: bool
-    ) -> None:
+    def __init__(self, keys: tuple[bytes, ...], operations: list[Operation], steps_max: int, *, expiry: bool) -> None:
         self._keys = keys
         self._expiry = expiry
         self._operations = sorted(operations, key=lambda operation: operation.invoked)

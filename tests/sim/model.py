@@ -416,9 +416,7 @@ def changes_nothing(args: Sequence[bytes], reply: Any) -> bool:
     )
 
 
-def outcomes(
-    keys: tuple[bytes, ...], state: State, args: Args, *, expiry: bool = True
-) -> Iterator[tuple[State, Any]]:
+def outcomes(keys: tuple[bytes, ...], state: State, args: Args, *, expiry: bool = True) -> Iterator[tuple[State, Any]]:
     """Every (next state, reply) of a command on the keys of a group. Without `expiry` none that expires is gone yet."""
     touched = keys_of(args)
     expiring = [
@@ -430,9 +428,7 @@ def outcomes(
     for gone in product((False, True), repeat=len(expiring)):
         lost = {position for position, is_gone in zip(expiring, gone, strict=True) if is_gone}
         db = {
-            keys[position]: value
-            for position, value in enumerate(state)
-            if value is not None and position not in lost
+            keys[position]: value for position, value in enumerate(state) if value is not None and position not in lost
         }
         reply = run(db, args)
         yield tuple(db.get(key) for key in keys), reply

@@ -231,9 +231,7 @@ class SimNode:
     def _proposer(self, shard: Any) -> Proposer:
         if shard.id in self.replicas:
             return self.replicas[shard.id].proposer
-        proposer = Proposer(
-            shard, self.name, None, None, send=self.peers.send, wake=self.turn.schedule, now=self.clock
-        )
+        proposer = Proposer(shard, self.name, None, None, send=self.peers.send, wake=self.turn.schedule, now=self.clock)
         self.turn.remote.append(proposer)
         return proposer
 

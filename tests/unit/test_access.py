@@ -178,9 +178,14 @@ def test_a_transaction_is_looked_at_when_it_is_queued_and_when_it_is_run(port: i
         assert judy("PING") == b"QUEUED"
         admin("ACL SETUSER judy -incr -ping")
         refused, done, also = judy("EXEC")  # type: ignore[misc]
-        assert str(refused) == str(also) == (
-            "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This "
-            "command is no longer allowed for the following reason: no permission to execute the command or subcommand"
+        assert (
+            str(refused)
+            == str(also)
+            == (
+                "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This "
+                "command is no longer allowed for the following reason: no permission to execute the command or "
+                "subcommand"
+            )
         )
         assert done == b"OK"
         judy("MULTI")

@@ -21,8 +21,9 @@ def container() -> Iterator[None]:
     @command("ZZTEST", arity=-2, kind="server", group="connection", since="1.0.0", summary="s")
     def zztest() -> None: ...
 
-    @command("ZZTEST|LIST", arity=-2, flags="admin noscript", kind="server", group="connection", since="1.0.0",
-             summary="s")
+    @command(
+        "ZZTEST|LIST", arity=-2, flags="admin noscript", kind="server", group="connection", since="1.0.0", summary="s"
+    )
     def zztest_list() -> None: ...
 
     @command("ZZTEST|ID", arity=2, flags="fast", kind="server", group="connection", since="1.0.0", summary="s")
@@ -129,8 +130,17 @@ def test_keys_at_no_fixed_position_are_found_by_the_command() -> None:
 
 
 def test_docs_tell_history_and_what_is_deprecated() -> None:
-    @command("ZZOLD", arity=1, group="string", since="1.0.0", summary="s", complexity="", doc_flags="syscmd",
-             history=("1.1.0 Added a thing.", "1.2.0 It went."), deprecated="2.0.0 `ZZNEW` or none")
+    @command(
+        "ZZOLD",
+        arity=1,
+        group="string",
+        since="1.0.0",
+        summary="s",
+        complexity="",
+        doc_flags="syscmd",
+        history=("1.1.0 Added a thing.", "1.2.0 It went."),
+        deprecated="2.0.0 `ZZNEW` or none",
+    )
     def old() -> None: ...
 
     try:

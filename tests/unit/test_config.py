@@ -266,9 +266,7 @@ SETTABLE = {
 
 
 def test_exactly_the_settable_options_are_settable() -> None:
-    assert {
-        name for name, parameter in parameters(Config()).items() if parameter.live and parameter.field
-    } == SETTABLE
+    assert {name for name, parameter in parameters(Config()).items() if parameter.live and parameter.field} == SETTABLE
 
 
 def test_two_names_of_a_parameter_are_one() -> None:

@@ -108,9 +108,7 @@ def test_a_command_over_several_shards_counts_once_for_each(asking: Asking) -> N
 
 
 @pytest.mark.parametrize("cluster_view", [False, True])
-def test_what_the_intake_has_read_counts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cluster_view: bool
-) -> None:
+def test_what_the_intake_has_read_counts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cluster_view: bool) -> None:
     sent = taken = 0
     take_puts = Lending._take_puts
 

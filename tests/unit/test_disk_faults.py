@@ -567,8 +567,16 @@ def make_replica(root: Path, disk: Disk, replicas: tuple[str, ...] = ("n1", "n2"
     journal = open_journal(config, [shard], disk)
     try:
         return Replica(
-            shard, "n1", config, journal, send=lambda *_: True, wake=lambda _: None, worker=MagicMock(),
-            fatal=lambda _: None, disk=disk, now=lambda: 0.0,
+            shard,
+            "n1",
+            config,
+            journal,
+            send=lambda *_: True,
+            wake=lambda _: None,
+            worker=MagicMock(),
+            fatal=lambda _: None,
+            disk=disk,
+            now=lambda: 0.0,
         )
     except BaseException:
         journal.close()

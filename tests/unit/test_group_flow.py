@@ -39,9 +39,7 @@ def test_what_is_under_way_to_a_follower_is_bounded(make: Callable[..., World]) 
             most = max(most, under_way)
         if source == "c" and message[0] == ACK and message[4]:
             under_way = sum(
-                len(entry[0])
-                for entry in leader.group.log
-                if message[3] <= entry[1] < leader.group.next[_node(leader)]
+                len(entry[0]) for entry in leader.group.log if message[3] <= entry[1] < leader.group.next[_node(leader)]
             )
         return True
 

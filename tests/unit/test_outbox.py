@@ -141,8 +141,8 @@ def test_a_question_ends_when_all_have_answered_or_are_gone(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize(
-    "message", [[TOLD, 0, 1, [-1], []], [TOLD, 0, 1, [1], ["text"]], [PUBLISH, 0, 1, False, b"c"], [PUBLISH, 0, 1, 1,
-    b"c", b"m"]]
+    "message",
+    [[TOLD, 0, 1, [-1], []], [TOLD, 0, 1, [1], ["text"]], [PUBLISH, 0, 1, False, b"c"], [PUBLISH, 0, 1, 1, b"c", b"m"]],
 )
 def test_what_no_node_in_order_says_breaks_the_link(message: list[Any]) -> None:
     with pytest.raises(BadMessage):

@@ -129,6 +129,7 @@ def test_a_small_payload_cannot_ask_for_much_memory() -> None:
 
 # --- collections
 
+
 @pytest.mark.parametrize("form", FORMS, ids=str)
 def test_every_form_of_redis_is_read(form: Form) -> None:
     code, body, value_type, content = form

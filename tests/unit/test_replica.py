@@ -45,8 +45,16 @@ def make_replica(config: Config) -> Callable[..., Replica]:
     def make(journal: Journal, replicas: tuple[str, ...] = ("n1", "n2", "n3")) -> Replica:
         shard = Shard(0, (0,), replicas)
         return Replica(
-            shard, "n1", config, journal, send=_ignore, wake=_ignore, worker=MagicMock(),
-            fatal=_raise, disk=Disk(), now=lambda: 0.0,
+            shard,
+            "n1",
+            config,
+            journal,
+            send=_ignore,
+            wake=_ignore,
+            worker=MagicMock(),
+            fatal=_raise,
+            disk=Disk(),
+            now=lambda: 0.0,
         )
 
     return make

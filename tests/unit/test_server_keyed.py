@@ -12,13 +12,17 @@ from respkv.commands.table import COMMANDS
 from respkv.server.clients.runner import keyed_commands
 from tests.unit.running import Wire, respkv
 
-CONVERSATION = """
+CONVERSATION = (
+    """
 SET a 1 EX 100|SETNX a 2|SETNX b x|GETSET b y|GETSET new 1|GETDEL new|GETDEL new|GETEX a|GETEX a PERSIST|GETEX none
 INCR a|INCRBY a x|INCR b|DECRBY a 3|APPEND b z|STRLEN b|STRLEN none|SET empty ''|STRLEN empty|GET empty|GET a|GET none
 EXISTS a b none|EXISTS none|EXISTS a|TOUCH a none|TTL a|TTL none|EXPIRE a 100|PTTL none|TTL a|PERSIST a|TYPE a|TYPE none
 MSET a 1 b 2 c 3|MGET a b none c|MSET a|MSET a 1 b|DEL a none|UNLINK b c|GETRANGE d 0 -1|SETRANGE d 2 x|GETRANGE d 0 x
 SETBIT e 7 1|GETBIT e 7|GETBIT e 0|BITCOUNT e|BITPOS e 1|BITPOS none 1|incr lower|get lower|GET|INCR a b|TTL
-""".replace("\n", "|").strip("|").split("|")
+""".replace("\n", "|")
+    .strip("|")
+    .split("|")
+)
 
 
 def test_each_command_with_its_keys_behind_its_name_is_one() -> None:

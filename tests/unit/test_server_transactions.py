@@ -122,9 +122,7 @@ def one_reply(wire: Wire) -> bytes:
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("pipelined", [False, True], ids=["one by one", "pipelined"])
 @pytest.mark.parametrize("conversation", CONVERSATIONS.strip().splitlines())
-def test_replies_are_those_of_redis(
-    ports: tuple[int, int], conversation: str, protocol: int, pipelined: bool
-) -> None:
+def test_replies_are_those_of_redis(ports: tuple[int, int], conversation: str, protocol: int, pipelined: bool) -> None:
     theirs, ours = (
         without_what_differs(replies(port, conversation.split(" | "), protocol, pipelined=pipelined)) for port in ports
     )

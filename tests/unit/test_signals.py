@@ -139,9 +139,7 @@ def data(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("closed", ["its terminal is closed", "nobody reads what it says"])
-def test_the_nodes_of_a_cluster_stop_in_order_when(
-    closed: str, data: Path, environ: dict[str, str], port: int
-) -> None:
+def test_the_nodes_of_a_cluster_stop_in_order_when(closed: str, data: Path, environ: dict[str, str], port: int) -> None:
     command = [sys.executable, "-m", "respkv", "cluster", str(data), "--nodes", "1", "--port", str(port)]
     log = data / "node-1" / "respkv.log"
     if closed.startswith("its"):

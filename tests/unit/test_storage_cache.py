@@ -17,8 +17,17 @@ def _puts(cask: Bitcask, pairs: list[tuple[bytes, bytes]]) -> None:
     cask.append_puts(cask.applied + 1, 1, 1, [0] * len(keys), keys, sizes, records)
 
 
-@given(st.lists(st.tuples(st.sampled_from(["puts", "put", "expire", "later", "delete", "clear"]), st.sampled_from(KEYS),
-                          st.binary(max_size=40)), max_size=30), st.sampled_from([1, 450, 20_000, 100_000]))
+@given(
+    st.lists(
+        st.tuples(
+            st.sampled_from(["puts", "put", "expire", "later", "delete", "clear"]),
+            st.sampled_from(KEYS),
+            st.binary(max_size=40),
+        ),
+        max_size=30,
+    ),
+    st.sampled_from([1, 450, 20_000, 100_000]),
+)
 def test_a_cached_read_is_what_an_uncached_store_answers(
     tmp_path_factory, steps: list[tuple[str, bytes, bytes]], cache_bytes: int
 ) -> None:

@@ -535,9 +535,7 @@ def deltas(cask: Bitcask, *rows: tuple[bytes, int, bytes]) -> None:
     records = [record.encode(1, field, key, value) for key, field, value in rows]
     keys = [key for key, _, _ in rows]
     fields = [field for _, field, _ in rows]
-    columns = batch.Columns(
-        list(map(cask.bucket_of, keys)), keys, list(map(len, records)), b"".join(records), fields
-    )
+    columns = batch.Columns(list(map(cask.bucket_of, keys)), keys, list(map(len, records)), b"".join(records), fields)
     cask.append(cask.applied + 1, 1, 1, columns)
 
 

@@ -52,7 +52,12 @@ def replica(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Replica
     journal = Journal.open(tmp_path / "journal", [0], segment_bytes=64 << 10)
     arguments: Any = {"send": lambda *_: True, "wake": lambda _: None, "worker": Paced(), "disk": Disk()}
     made = Replica(
-        Shard(0, (0,), ("n1",)), "n1", config, journal, fatal=lambda error: pytest.fail(str(error)), now=lambda: 0.0,
+        Shard(0, (0,), ("n1",)),
+        "n1",
+        config,
+        journal,
+        fatal=lambda error: pytest.fail(str(error)),
+        now=lambda: 0.0,
         **arguments,
     )
     yield made

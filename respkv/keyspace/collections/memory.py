@@ -405,9 +405,7 @@ class Pages:
             root.tops.append(top)
         return root
 
-    def _cut(
-        self, batch: Batch, root: Root, page: Page, pieces: int
-    ) -> tuple[list[Bound], list[int], list[Page]]:
+    def _cut(self, batch: Batch, root: Root, page: Page, pieces: int) -> tuple[list[Bound], list[int], list[Page]]:
         """Writes the pieces of a page: their bounds, numbers, and they themselves."""
         bounds: list[Bound] = []
         numbers: list[int] = []

@@ -247,9 +247,7 @@ _READERS: Final[dict[int, tuple[int, Callable[[Reader], Any]]]] = {
     17: (SORTED_SET, lambda source: _packed_scores(listpack(source.string()))),
     18: (LIST, _nodes),
     20: (SET, lambda source: _members(listpack(source.string()))),
-    **{
-        code: (STREAM, partial(streams.decode_stream, version=version)) for code, version in streams.CODES.items()
-    },
+    **{code: (STREAM, partial(streams.decode_stream, version=version)) for code, version in streams.CODES.items()},
 }
 _EXPIRING_HASHES: Final = (  # of Redis, and of Valkey: from 22 on their codes differ
     {EXPIRING_HASH: _hash_with_delays, 25: _packed_hash_with_expiries},

@@ -27,12 +27,27 @@ def _name(word: bytes) -> str:
 _PRIMARY = "(args: (host-port: host port:integer) | (no-one: NO ONE))"
 
 
-@command("REPLICAOF", kind="server", arity=3, flags="admin noscript stale no_async_loading", group="server",
-         since="5.0.0", summary="Accept only `NO ONE`: shards are replicated by Raft",
-         syntax=_PRIMARY)
-@command("SLAVEOF", kind="server", arity=3, flags="admin noscript stale no_async_loading", group="server",
-         since="1.0.0", summary="Accept only `NO ONE`: shards are replicated by Raft",
-         syntax=_PRIMARY, deprecated="5.0.0 `REPLICAOF`")
+@command(
+    "REPLICAOF",
+    kind="server",
+    arity=3,
+    flags="admin noscript stale no_async_loading",
+    group="server",
+    since="5.0.0",
+    summary="Accept only `NO ONE`: shards are replicated by Raft",
+    syntax=_PRIMARY,
+)
+@command(
+    "SLAVEOF",
+    kind="server",
+    arity=3,
+    flags="admin noscript stale no_async_loading",
+    group="server",
+    since="1.0.0",
+    summary="Accept only `NO ONE`: shards are replicated by Raft",
+    syntax=_PRIMARY,
+    deprecated="5.0.0 `REPLICAOF`",
+)
 def replicaof(call: Call) -> Reply:
     """NO ONE is what every node is already."""
     if call.session.cluster_view:
@@ -42,13 +57,37 @@ def replicaof(call: Call) -> Reply:
     raise errors.generic(f"{_name(call.args[0])} is not supported: {_RAFT}; {_IMPORT}")
 
 
-@command("SYNC", kind="server", arity=1, flags="admin noscript no_async_loading no_multi", group="server",
-         since="1.0.0", summary="Refused: shards are replicated by Raft", complexity="")
-@command("PSYNC", kind="server", arity=-3, flags="admin noscript no_async_loading no_multi", group="server",
-         since="2.8.0", summary="Refused: shards are replicated by Raft", complexity="",
-         syntax="replicationid offset:integer")
-@command("REPLCONF", kind="server", arity=-1, flags="admin noscript loading stale allow_busy", group="server",
-         since="3.0.0", summary="Refused: shards are replicated by Raft", doc_flags="syscmd")
+@command(
+    "SYNC",
+    kind="server",
+    arity=1,
+    flags="admin noscript no_async_loading no_multi",
+    group="server",
+    since="1.0.0",
+    summary="Refused: shards are replicated by Raft",
+    complexity="",
+)
+@command(
+    "PSYNC",
+    kind="server",
+    arity=-3,
+    flags="admin noscript no_async_loading no_multi",
+    group="server",
+    since="2.8.0",
+    summary="Refused: shards are replicated by Raft",
+    complexity="",
+    syntax="replicationid offset:integer",
+)
+@command(
+    "REPLCONF",
+    kind="server",
+    arity=-1,
+    flags="admin noscript loading stale allow_busy",
+    group="server",
+    since="3.0.0",
+    summary="Refused: shards are replicated by Raft",
+    doc_flags="syscmd",
+)
 def sync(call: Call) -> Reply:
     raise errors.generic(f"{_name(call.args[0])} is not supported: {_RAFT}; {_EXPORT}")
 
@@ -64,16 +103,28 @@ def _migrated(args: Sequence[bytes]) -> list[bytes]:
     return [args[3]]
 
 
-@command("MIGRATE", kind="server", arity=-6, flags="write movablekeys", keys=(3, 3, 1), group="generic", since="2.6.0",
-         key_specs=(KeySpec(3, 0, 1, ("RW", "access", "delete")),
-                    KeySpec(-2, -1, 1, ("RW", "access", "delete", "incomplete"), keyword="KEYS")),
-         keys_of=_migrated, categories="dangerous", tips="nondeterministic_output",
-         summary="Refused: `DUMP` and `PTTL` read a key here, `RESTORE` writes it there", complexity="O(N)",
-         syntax="host port (key_or_empty_string: key | empty_string=) destination-db:integer timeout:integer "
-                "[COPY@3.0.0] [REPLACE@3.0.0] [authentication: [AUTH password]@4.0.7 | "
-                "[AUTH2 (username_password: username password)]@6.0.0] [KEYS key#1...]@3.0.6",
-         history=("3.0.0 Takes `COPY` and `REPLACE`", "3.0.6 Takes `KEYS`", "4.0.7 Takes `AUTH`",
-                  "6.0.0 Takes `AUTH2`"))
+@command(
+    "MIGRATE",
+    kind="server",
+    arity=-6,
+    flags="write movablekeys",
+    keys=(3, 3, 1),
+    group="generic",
+    since="2.6.0",
+    key_specs=(
+        KeySpec(3, 0, 1, ("RW", "access", "delete")),
+        KeySpec(-2, -1, 1, ("RW", "access", "delete", "incomplete"), keyword="KEYS"),
+    ),
+    keys_of=_migrated,
+    categories="dangerous",
+    tips="nondeterministic_output",
+    summary="Refused: `DUMP` and `PTTL` read a key here, `RESTORE` writes it there",
+    complexity="O(N)",
+    syntax="host port (key_or_empty_string: key | empty_string=) destination-db:integer timeout:integer "
+    "[COPY@3.0.0] [REPLACE@3.0.0] [authentication: [AUTH password]@4.0.7 | "
+    "[AUTH2 (username_password: username password)]@6.0.0] [KEYS key#1...]@3.0.6",
+    history=("3.0.0 Takes `COPY` and `REPLACE`", "3.0.6 Takes `KEYS`", "4.0.7 Takes `AUTH`", "6.0.0 Takes `AUTH2`"),
+)
 def migrate(call: Call) -> Reply:
     raise errors.generic(
         "MIGRATE is not supported: nodes connect to nobody but each other; read the key here with DUMP and PTTL, write "
@@ -87,24 +138,53 @@ def migrate(call: Call) -> Reply:
 container("MODULE", group="server", since="4.0.0", summary="Look for modules: there are none")
 
 
-@command("MODULE|LIST", kind="server", arity=2, flags="admin noscript", group="server", since="4.0.0",
-         tips="nondeterministic_output_order", summary="List the modules: there are none",
-         complexity="O(N) for N modules")
+@command(
+    "MODULE|LIST",
+    kind="server",
+    arity=2,
+    flags="admin noscript",
+    group="server",
+    since="4.0.0",
+    tips="nondeterministic_output_order",
+    summary="List the modules: there are none",
+    complexity="O(N) for N modules",
+)
 def module_list(call: Call) -> Reply:
     return []
 
 
-@command("MODULE|LOAD", kind="server", arity=-3, flags="admin noscript no_async_loading", group="server",
-         since="4.0.0", summary="Refused: there are no modules", syntax="path [arg...]")
-@command("MODULE|LOADEX", kind="server", arity=-3, flags="admin noscript no_async_loading", group="server",
-         since="7.0.0", summary="Refused: there are no modules",
-         syntax="path [CONFIG (configs: name value)]... [ARGS (args: arg)...]")
-@command("MODULE|UNLOAD", kind="server", arity=3, flags="admin noscript no_async_loading", group="server",
-         since="4.0.0", summary="Refused: there are no modules", syntax="name")
+@command(
+    "MODULE|LOAD",
+    kind="server",
+    arity=-3,
+    flags="admin noscript no_async_loading",
+    group="server",
+    since="4.0.0",
+    summary="Refused: there are no modules",
+    syntax="path [arg...]",
+)
+@command(
+    "MODULE|LOADEX",
+    kind="server",
+    arity=-3,
+    flags="admin noscript no_async_loading",
+    group="server",
+    since="7.0.0",
+    summary="Refused: there are no modules",
+    syntax="path [CONFIG (configs: name value)]... [ARGS (args: arg)...]",
+)
+@command(
+    "MODULE|UNLOAD",
+    kind="server",
+    arity=3,
+    flags="admin noscript no_async_loading",
+    group="server",
+    since="4.0.0",
+    summary="Refused: there are no modules",
+    syntax="name",
+)
 def module_load(call: Call) -> Reply:
-    raise errors.generic(
-        f"MODULE {_name(call.args[1])} is not supported: modules are programs for Redis's own memory"
-    )
+    raise errors.generic(f"MODULE {_name(call.args[1])} is not supported: modules are programs for Redis's own memory")
 
 
 declare_help("MODULE", "5.0.0", ("LIST", "List the modules: there are none."))
@@ -113,8 +193,16 @@ declare_help("MODULE", "5.0.0", ("LIST", "List the modules: there are none."))
 # --- a debugger for scripts ---
 
 
-@command("SCRIPT|DEBUG", kind="server", arity=3, flags="noscript", group="scripting", since="3.2.0",
-         summary="Accept only `NO`: there is no debugger", syntax="(mode: YES | SYNC | NO)")
+@command(
+    "SCRIPT|DEBUG",
+    kind="server",
+    arity=3,
+    flags="noscript",
+    group="scripting",
+    since="3.2.0",
+    summary="Accept only `NO`: there is no debugger",
+    syntax="(mode: YES | SYNC | NO)",
+)
 def script_debug(call: Call) -> Reply:
     mode = call.args[2].lower()
     if mode == b"no":
@@ -130,9 +218,17 @@ _COLUMNS = 64
 _MARKS = "░▒▓█"
 
 
-@command("LOLWUT", kind="server", arity=-1, flags="readonly fast", group="server", since="5.0.0",
-         summary="Draw the slots, shaded by shard", complexity="",
-         syntax="[VERSION version:integer]")
+@command(
+    "LOLWUT",
+    kind="server",
+    arity=-1,
+    flags="readonly fast",
+    group="server",
+    since="5.0.0",
+    summary="Draw the slots, shaded by shard",
+    complexity="",
+    syntax="[VERSION version:integer]",
+)
 def lolwut(call: Call) -> Reply:
     """The ring: 16384 slots from left to right and top to bottom, shaded by their shards."""
     slots = call.server.topology.slots

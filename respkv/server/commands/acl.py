@@ -37,15 +37,30 @@ _FOR_ADMINS = "admin noscript loading stale"
 container("ACL", group="server", since="6.0.0", summary="Manage users and what they may do")
 
 
-@command("ACL|WHOAMI", kind="server", arity=2, flags="noscript loading stale", group="server", since="6.0.0",
-         summary="Tell the user of this connection")
+@command(
+    "ACL|WHOAMI",
+    kind="server",
+    arity=2,
+    flags="noscript loading stale",
+    group="server",
+    since="6.0.0",
+    summary="Tell the user of this connection",
+)
 def acl_whoami(call: Call) -> Reply:
     return call.session.user.name
 
 
-@command("ACL|CAT", kind="server", arity=-2, flags="noscript loading stale", group="server", since="6.0.0",
-         summary="List the categories of commands, or the commands of one",
-         complexity="O(1), as the commands are always the same", syntax="[categoryname]")
+@command(
+    "ACL|CAT",
+    kind="server",
+    arity=-2,
+    flags="noscript loading stale",
+    group="server",
+    since="6.0.0",
+    summary="List the categories of commands, or the commands of one",
+    complexity="O(1), as the commands are always the same",
+    syntax="[categoryname]",
+)
 def acl_cat(call: Call) -> Reply:
     """The commands that respkv has."""
     at_most(call, 3)
@@ -57,14 +72,24 @@ def acl_cat(call: Call) -> Reply:
     return [spec.name.encode() for spec in known_specs() if category in spec.categories]
 
 
-@command("ACL|GENPASS", kind="server", arity=-2, flags="noscript loading stale", group="server", since="6.0.0",
-         summary="Make a random password", syntax="[bits:integer]")
+@command(
+    "ACL|GENPASS",
+    kind="server",
+    arity=-2,
+    flags="noscript loading stale",
+    group="server",
+    since="6.0.0",
+    summary="Make a random password",
+    syntax="[bits:integer]",
+)
 def acl_genpass(call: Call) -> Reply:
     at_most(call, 3)
     bits = integer(call.args[2]) if len(call.args) == 3 else 256
     if not 0 < bits <= _BITS_MAX:
-        raise errors.generic("ACL GENPASS argument must be the number of bits for the output password, a positive "
-                             f"number up to {_BITS_MAX}")
+        raise errors.generic(
+            "ACL GENPASS argument must be the number of bits for the output password, a positive "
+            f"number up to {_BITS_MAX}"
+        )
     digits = (bits + 3) // 4
     return secrets.token_hex((digits + 1) // 2)[:digits].encode()
 
@@ -72,21 +97,46 @@ def acl_genpass(call: Call) -> Reply:
 # --- what there is ---
 
 
-@command("ACL|USERS", kind="server", arity=2, flags=_FOR_ADMINS, group="server", since="6.0.0",
-         summary="List the names of the users", complexity="O(N) for N users")
+@command(
+    "ACL|USERS",
+    kind="server",
+    arity=2,
+    flags=_FOR_ADMINS,
+    group="server",
+    since="6.0.0",
+    summary="List the names of the users",
+    complexity="O(N) for N users",
+)
 def acl_users(call: Call) -> Reply:
     return list(call.server.access.users)
 
 
-@command("ACL|LIST", kind="server", arity=2, flags=_FOR_ADMINS, group="server", since="6.0.0",
-         summary="Show all users as lines of an ACL file", complexity="O(N) for N users")
+@command(
+    "ACL|LIST",
+    kind="server",
+    arity=2,
+    flags=_FOR_ADMINS,
+    group="server",
+    since="6.0.0",
+    summary="Show all users as lines of an ACL file",
+    complexity="O(N) for N users",
+)
 def acl_list(call: Call) -> Reply:
     return list(call.server.access.users.lines())
 
 
-@command("ACL|GETUSER", kind="server", arity=3, flags=_FOR_ADMINS, group="server", since="6.0.0",
-         summary="Show what one user may do", complexity="O(N) for N rules", syntax="username",
-         history=("6.2.0 Tells the patterns of channels", "7.0.0 Tells selectors, and patterns in the form of rules"))
+@command(
+    "ACL|GETUSER",
+    kind="server",
+    arity=3,
+    flags=_FOR_ADMINS,
+    group="server",
+    since="6.0.0",
+    summary="Show what one user may do",
+    complexity="O(N) for N rules",
+    syntax="username",
+    history=("6.2.0 Tells the patterns of channels", "7.0.0 Tells selectors, and patterns in the form of rules"),
+)
 def acl_getuser(call: Call) -> Reply:
     user = call.server.access.users.get(call.args[2])
     if user is None:
@@ -104,8 +154,16 @@ def _described(selector: Selector) -> dict[bytes, Reply]:
     }
 
 
-@command("ACL|DRYRUN", kind="server", arity=-4, flags=_FOR_ADMINS, group="server", since="7.0.0",
-         summary="Check whether a user may run a command", syntax="username command [arg...]")
+@command(
+    "ACL|DRYRUN",
+    kind="server",
+    arity=-4,
+    flags=_FOR_ADMINS,
+    group="server",
+    since="7.0.0",
+    summary="Check whether a user may run a command",
+    syntax="username command [arg...]",
+)
 def acl_dryrun(call: Call) -> Reply:
     name, args = call.args[2], call.args[3:]
     user = call.server.access.users.get(name)
@@ -129,10 +187,18 @@ def acl_dryrun(call: Call) -> Reply:
 # --- changes ---
 
 
-@command("ACL|SETUSER", kind="server", arity=-3, flags=_FOR_ADMINS, group="server", since="6.0.0",
-         summary="Create a user, or change what one may do", complexity="O(N) for N rules", syntax="username [rule...]",
-         history=("6.2.0 Takes patterns of channels",
-                  "7.0.0 Takes selectors, and keys only to read or only to write"))
+@command(
+    "ACL|SETUSER",
+    kind="server",
+    arity=-3,
+    flags=_FOR_ADMINS,
+    group="server",
+    since="6.0.0",
+    summary="Create a user, or change what one may do",
+    complexity="O(N) for N rules",
+    syntax="username [rule...]",
+    history=("6.2.0 Takes patterns of channels", "7.0.0 Takes selectors, and keys only to read or only to write"),
+)
 def acl_setuser(call: Call) -> Later:
     name, rules = call.args[2], call.args[3:]
     every_channel = call.server.access.every_channel
@@ -144,8 +210,17 @@ def acl_setuser(call: Call) -> Later:
     return LATER
 
 
-@command("ACL|DELUSER", kind="server", arity=-3, flags=_FOR_ADMINS, group="server", since="6.0.0",
-         summary="Delete users and close their connections", complexity="O(1) for each user", syntax="username...")
+@command(
+    "ACL|DELUSER",
+    kind="server",
+    arity=-3,
+    flags=_FOR_ADMINS,
+    group="server",
+    since="6.0.0",
+    summary="Delete users and close their connections",
+    complexity="O(1) for each user",
+    syntax="username...",
+)
 def acl_deluser(call: Call) -> Later:
     names = call.args[2:]
 
@@ -168,8 +243,16 @@ def _file(call: Call) -> Path:
     return file
 
 
-@command("ACL|LOAD", kind="server", arity=2, flags=_FOR_ADMINS, group="server", since="6.0.0",
-         summary="Replace the users by those in the ACL file", complexity="O(N) for N users")
+@command(
+    "ACL|LOAD",
+    kind="server",
+    arity=2,
+    flags=_FOR_ADMINS,
+    group="server",
+    since="6.0.0",
+    summary="Replace the users by those in the ACL file",
+    complexity="O(N) for N users",
+)
 def acl_load(call: Call) -> Later:
     """As in Redis, the clients of all users that there were (but `default`) are disconnected."""
     access = call.server.access
@@ -188,8 +271,16 @@ def acl_load(call: Call) -> Later:
     return LATER
 
 
-@command("ACL|SAVE", kind="server", arity=2, flags=_FOR_ADMINS, group="server", since="6.0.0",
-         summary="Write the users to the ACL file", complexity="O(N) for N users")
+@command(
+    "ACL|SAVE",
+    kind="server",
+    arity=2,
+    flags=_FOR_ADMINS,
+    group="server",
+    since="6.0.0",
+    summary="Write the users to the ACL file",
+    complexity="O(N) for N users",
+)
 def acl_save(call: Call) -> Reply:
     file = _file(call)
     try:
@@ -205,9 +296,17 @@ def acl_save(call: Call) -> Reply:
 # --- what was refused ---
 
 
-@command("ACL|LOG", kind="server", arity=-2, flags=_FOR_ADMINS, group="server", since="6.0.0",
-         summary="Show what was lately refused to users, or forget it",
-         complexity="O(N) for N entries", syntax="[operation: count:integer | RESET]")
+@command(
+    "ACL|LOG",
+    kind="server",
+    arity=-2,
+    flags=_FOR_ADMINS,
+    group="server",
+    since="6.0.0",
+    summary="Show what was lately refused to users, or forget it",
+    complexity="O(N) for N entries",
+    syntax="[operation: count:integer | RESET]",
+)
 def acl_log(call: Call) -> Reply:
     at_most(call, 3)
     denials, count = call.server.access.denials, _SHOWN_ENTRIES
@@ -220,7 +319,8 @@ def acl_log(call: Call) -> Reply:
 
 
 declare_help(
-    "ACL", "6.0.0",
+    "ACL",
+    "6.0.0",
     ("CAT [<category>]", "List the commands of <category>, or all categories."),
     ("DELUSER <username> [<username> ...]", "Delete users and close their connections."),
     ("DRYRUN <username> <command> [<arg> ...]", "Check whether the user may run the command."),

@@ -23,24 +23,47 @@ _POLL_S = 0.005
 _tasks: set[asyncio.Task[None]] = set()  # the loop itself does not keep them
 
 
-@command("TIME", kind="server", arity=1, flags="fast loading stale", group="server", since="2.6.0",
-         summary="Tell the time of this node", tips="nondeterministic_output")
+@command(
+    "TIME",
+    kind="server",
+    arity=1,
+    flags="fast loading stale",
+    group="server",
+    since="2.6.0",
+    summary="Tell the time of this node",
+    tips="nondeterministic_output",
+)
 def time_(call: Call) -> Reply:
     """This node's own clock; expiry goes by the clock of a shard's leader."""
     seconds, microseconds = divmod(time.time_ns() // 1000, 1_000_000)
     return [b"%d" % seconds, b"%d" % microseconds]
 
 
-@command("ROLE", kind="server", arity=1, flags="fast loading stale noscript", group="server", since="2.8.12",
-         categories="admin dangerous", summary="Answer `master`, as every node serves all keys")
+@command(
+    "ROLE",
+    kind="server",
+    arity=1,
+    flags="fast loading stale noscript",
+    group="server",
+    since="2.8.12",
+    categories="admin dangerous",
+    summary="Answer `master`, as every node serves all keys",
+)
 def role(call: Call) -> Reply:
     """Always a master without replicas: INFO raft tells what each shard's replica is."""
     return [b"master", sum(replica.group.applied for replica in call.server.replicas), []]
 
 
-@command("FAILOVER", kind="server", arity=-1, flags="admin noscript stale", group="server", since="6.2.0",
-         summary="Have other nodes lead the shards that this one leads",
-         syntax="[TO (target: host port:integer [FORCE])] [ABORT] [TIMEOUT milliseconds:integer]")
+@command(
+    "FAILOVER",
+    kind="server",
+    arity=-1,
+    flags="admin noscript stale",
+    group="server",
+    since="6.2.0",
+    summary="Have other nodes lead the shards that this one leads",
+    syntax="[TO (target: host port:integer [FORCE])] [ABORT] [TIMEOUT milliseconds:integer]",
+)
 def failover(call: Call) -> Reply:
     """As before a stop, but this node may lead again later. It takes a moment, for which commands wait; if the other
     node does not take over, this one goes on: so there is nothing to abort, and no need of a time."""
@@ -78,10 +101,18 @@ def failover(call: Call) -> Reply:
     return OK
 
 
-@command("SHUTDOWN", kind="server", arity=-1, flags="admin loading stale noscript no_multi allow_busy", group="server",
-         since="1.0.0", summary="Stop this node", complexity="O(N) for N bytes not yet synced",
-         syntax="[nosave_save: NOSAVE | SAVE] [NOW@7.0.0] [FORCE@7.0.0] [ABORT@7.0.0]",
-         history=("7.0.0 Takes `ABORT`, `FORCE` and `NOW`",))
+@command(
+    "SHUTDOWN",
+    kind="server",
+    arity=-1,
+    flags="admin loading stale noscript no_multi allow_busy",
+    group="server",
+    since="1.0.0",
+    summary="Stop this node",
+    complexity="O(N) for N bytes not yet synced",
+    syntax="[nosave_save: NOSAVE | SAVE] [NOW@7.0.0] [FORCE@7.0.0] [ABORT@7.0.0]",
+    history=("7.0.0 Takes `ABORT`, `FORCE` and `NOW`",),
+)
 def shutdown(call: Call) -> Reply | Later:
     """Stops the node in order. As nothing is ever unsaved, the options change nothing; there is nothing to abort.
 
@@ -101,8 +132,16 @@ def shutdown(call: Call) -> Reply | Later:
 # --- saving ---
 
 
-@command("SAVE", kind="server", arity=1, flags="admin noscript no_async_loading no_multi", group="server",
-         since="1.0.0", summary="Sync this node's journal to disk", complexity="O(N) for N bytes not yet synced")
+@command(
+    "SAVE",
+    kind="server",
+    arity=1,
+    flags="admin noscript no_async_loading no_multi",
+    group="server",
+    since="1.0.0",
+    summary="Sync this node's journal to disk",
+    complexity="O(N) for N bytes not yet synced",
+)
 def save(call: Call) -> Reply | Later:
     journal = call.server.journal
     call.server.sync_journal()
@@ -124,9 +163,17 @@ async def _answer_when_synced(journal: Journal, sequence: int, answer: Callable[
     answer(OK)
 
 
-@command("BGSAVE", kind="server", arity=-1, flags="admin noscript no_async_loading", group="server", since="1.0.0",
-         summary="Start to sync this node's journal to disk", syntax="[SCHEDULE@3.2.2]",
-         history=("3.2.2 Takes `SCHEDULE`",))
+@command(
+    "BGSAVE",
+    kind="server",
+    arity=-1,
+    flags="admin noscript no_async_loading",
+    group="server",
+    since="1.0.0",
+    summary="Start to sync this node's journal to disk",
+    syntax="[SCHEDULE@3.2.2]",
+    history=("3.2.2 Takes `SCHEDULE`",),
+)
 def bgsave(call: Call) -> Reply:
     if len(call.args) > 2 or (len(call.args) == 2 and call.args[1].upper() != b"SCHEDULE"):
         raise errors.syntax()
@@ -134,16 +181,31 @@ def bgsave(call: Call) -> Reply:
     return Simple(b"Background saving started")
 
 
-@command("BGREWRITEAOF", kind="server", arity=1, flags="admin noscript no_async_loading", group="server",
-         since="1.0.0", summary="Start to merge this node's data files, to free the room of what is no longer in use")
+@command(
+    "BGREWRITEAOF",
+    kind="server",
+    arity=1,
+    flags="admin noscript no_async_loading",
+    group="server",
+    since="1.0.0",
+    summary="Start to merge this node's data files, to free the room of what is no longer in use",
+)
 def bgrewriteaof(call: Call) -> Reply:
     for replica in call.server.replicas:
         replica.machine.cask.reclaim(wholly=True)
     return Simple(b"Background append only file rewriting started")
 
 
-@command("LASTSAVE", kind="server", arity=1, flags="fast loading stale", group="server", since="1.0.0",
-         categories="admin dangerous", summary="Tell up to when all writes are on this node's disk",
-         tips="nondeterministic_output")
+@command(
+    "LASTSAVE",
+    kind="server",
+    arity=1,
+    flags="fast loading stale",
+    group="server",
+    since="1.0.0",
+    categories="admin dangerous",
+    summary="Tell up to when all writes are on this node's disk",
+    tips="nondeterministic_output",
+)
 def lastsave(call: Call) -> Reply:
     return int(call.server.journal.saved_at())

@@ -17,14 +17,29 @@ PIECE_BYTES = 256 << 10
 AHEAD_BYTES = 2 << 20  # that the disk may fetch meanwhile, so that nobody has to wait for the next pieces
 
 
-@command("BACKUP", kind="server", arity=-2, flags="admin noscript no_multi", group="server", since="7.4.0",
-         summary="Read the files of a shard as of one moment")
+@command(
+    "BACKUP",
+    kind="server",
+    arity=-2,
+    flags="admin noscript no_multi",
+    group="server",
+    since="7.4.0",
+    summary="Read the files of a shard as of one moment",
+)
 def backup(call: Call) -> Reply:
     raise errors.unknown_subcommand(call.args[0], call.args[1])
 
 
-@command("BACKUP|BEGIN", kind="server", arity=3, flags="admin noscript no_multi", group="server", since="7.4.0",
-         summary="Tell which files a shard has, and how long each is", syntax="shard:integer")
+@command(
+    "BACKUP|BEGIN",
+    kind="server",
+    arity=3,
+    flags="admin noscript no_multi",
+    group="server",
+    since="7.4.0",
+    summary="Tell which files a shard has, and how long each is",
+    syntax="shard:integer",
+)
 def backup_begin(call: Call) -> Reply:
     replica = call.server.replica(integer(call.args[2]))
     snapshots, client = call.server.snapshots, call.session.id
@@ -37,8 +52,16 @@ def backup_begin(call: Call) -> Reply:
     return [[file.name.encode(), file.length] for file in snapshots[client].files]
 
 
-@command("BACKUP|READ", kind="server", arity=4, flags="admin noscript no_multi", group="server", since="7.4.0",
-         summary="Read a piece of a file", syntax="file:integer offset:integer")
+@command(
+    "BACKUP|READ",
+    kind="server",
+    arity=4,
+    flags="admin noscript no_multi",
+    group="server",
+    since="7.4.0",
+    summary="Read a piece of a file",
+    syntax="file:integer offset:integer",
+)
 def backup_read(call: Call) -> Reply:
     snapshot, number, offset = call.server.snapshots.get(call.session.id), integer(call.args[2]), integer(call.args[3])
     if snapshot is None:
@@ -53,8 +76,15 @@ def backup_read(call: Call) -> Reply:
         raise errors.generic(f"the file cannot be read: {error.strerror}") from None
 
 
-@command("BACKUP|END", kind="server", arity=2, flags="admin noscript no_multi", group="server", since="7.4.0",
-         summary="Let go of the files")
+@command(
+    "BACKUP|END",
+    kind="server",
+    arity=2,
+    flags="admin noscript no_multi",
+    group="server",
+    since="7.4.0",
+    summary="Let go of the files",
+)
 def backup_end(call: Call) -> Reply:
     snapshot = call.server.snapshots.pop(call.session.id, None)
     if snapshot is not None:

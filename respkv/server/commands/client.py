@@ -24,31 +24,62 @@ _ADMIN = "admin loading stale noscript"
 _MORE_FILTERS = "9.0.0 Takes more filters, and `NOT-` before the word of a filter"
 
 
-container("CLIENT", group="connection", group_category=False, since="2.4.0",
-          summary="Look at connections and control them")
+container(
+    "CLIENT", group="connection", group_category=False, since="2.4.0", summary="Look at connections and control them"
+)
 
 
-@command("CLIENT|ID", kind="server", arity=2, flags="loading stale noscript", group="connection", since="5.0.0",
-         summary="Tell the ID of this connection")
+@command(
+    "CLIENT|ID",
+    kind="server",
+    arity=2,
+    flags="loading stale noscript",
+    group="connection",
+    since="5.0.0",
+    summary="Tell the ID of this connection",
+)
 def client_id(call: Call) -> Reply:
     return call.session.id
 
 
-@command("CLIENT|GETNAME", kind="server", arity=2, flags="loading stale noscript", group="connection", since="2.6.9",
-         summary="Tell the name of this connection")
+@command(
+    "CLIENT|GETNAME",
+    kind="server",
+    arity=2,
+    flags="loading stale noscript",
+    group="connection",
+    since="2.6.9",
+    summary="Tell the name of this connection",
+)
 def client_getname(call: Call) -> Reply:
     return call.session.name or None
 
 
-@command("CLIENT|SETNAME", kind="server", arity=3, flags="loading stale noscript", group="connection", since="2.6.9",
-         summary="Name this connection", syntax="connection-name")
+@command(
+    "CLIENT|SETNAME",
+    kind="server",
+    arity=3,
+    flags="loading stale noscript",
+    group="connection",
+    since="2.6.9",
+    summary="Name this connection",
+    syntax="connection-name",
+)
 def client_setname(call: Call) -> Reply:
     set_name(call, call.args[2])
     return OK
 
 
-@command("CLIENT|SETINFO", kind="server", arity=4, flags="loading stale noscript", group="connection", since="7.2.0",
-         summary="Set the name or version of the client library", syntax="(attr: LIB-NAME libname | LIB-VER libver)")
+@command(
+    "CLIENT|SETINFO",
+    kind="server",
+    arity=4,
+    flags="loading stale noscript",
+    group="connection",
+    since="7.2.0",
+    summary="Set the name or version of the client library",
+    syntax="(attr: LIB-NAME libname | LIB-VER libver)",
+)
 def client_setinfo(call: Call) -> Reply:
     """As Redis 7.2 has it: clients send it when they connect."""
     _, _, option, value = call.args
@@ -62,41 +93,74 @@ def client_setinfo(call: Call) -> Reply:
     return OK
 
 
-@command("CLIENT|CAPA", kind="server", arity=-3, flags="loading stale noscript", group="connection", since="8.0.0",
-         summary="Hear what this client can do, which changes nothing", syntax="capability...")
+@command(
+    "CLIENT|CAPA",
+    kind="server",
+    arity=-3,
+    flags="loading stale noscript",
+    group="connection",
+    since="8.0.0",
+    summary="Hear what this client can do, which changes nothing",
+    syntax="capability...",
+)
 def client_capa(call: Call) -> Reply:
     """Clients of Valkey tell that they follow `-REDIRECT`, which no node ever answers here."""
     return OK
 
 
-@command("CLIENT|NO-EVICT", kind="server", arity=3, flags="admin loading stale noscript", group="connection",
-         since="7.0.0", summary="Choose whether this connection may be closed to free memory",
-         syntax="(enabled: ON | OFF)")
+@command(
+    "CLIENT|NO-EVICT",
+    kind="server",
+    arity=3,
+    flags="admin loading stale noscript",
+    group="connection",
+    since="7.0.0",
+    summary="Choose whether this connection may be closed to free memory",
+    syntax="(enabled: ON | OFF)",
+)
 def client_no_evict(call: Call) -> Reply:
     call.session.no_evict = choice(call.args[2], b"ON", b"OFF")
     return OK
 
 
-@command("CLIENT|INFO", kind="server", arity=2, flags="loading stale noscript", group="connection", since="6.2.0",
-         summary="Describe this connection", tips="nondeterministic_output")
+@command(
+    "CLIENT|INFO",
+    kind="server",
+    arity=2,
+    flags="loading stale noscript",
+    group="connection",
+    since="6.2.0",
+    summary="Describe this connection",
+    tips="nondeterministic_output",
+)
 def client_info(call: Call) -> Reply:
     return _listing(call, [call.connection])
 
 
-@command("CLIENT|LIST", kind="server", arity=-2, flags="admin loading stale noscript", group="connection",
-         since="2.4.0", summary="Describe the connections to this node", tips="nondeterministic_output",
-         complexity="O(N) for N connections",
-         syntax="[TYPE (normal_master_replica_pubsub: NORMAL | MASTER | REPLICA | PUBSUB)@5.0.0] "
-                "[ID (id: client-id:integer...)@6.2.0] [USER username]@8.1.0 [ADDR ip:port]@8.1.0 "
-                f"[LADDR ip:port]@8.1.0 [SKIPME yes/no]@8.1.0 [MAXAGE maxage:integer]@8.1.0 {FILTERS}",
-         history=("2.8.12 Tells `id`",
-                  "5.0.0 Takes `TYPE`",
-                  "6.0.0 Tells `user`",
-                  "6.2.0 Takes `ID`; tells `laddr`, `redir`, `argv-mem` and `tot-mem`",
-                  "7.0.0 Tells `multi-mem`, `rbs`, `rbp` and `resp`",
-                  "7.0.3 Tells `ssub`",
-                  "8.1.0 Takes all filters of `CLIENT KILL`",
-                  _MORE_FILTERS))
+@command(
+    "CLIENT|LIST",
+    kind="server",
+    arity=-2,
+    flags="admin loading stale noscript",
+    group="connection",
+    since="2.4.0",
+    summary="Describe the connections to this node",
+    tips="nondeterministic_output",
+    complexity="O(N) for N connections",
+    syntax="[TYPE (normal_master_replica_pubsub: NORMAL | MASTER | REPLICA | PUBSUB)@5.0.0] "
+    "[ID (id: client-id:integer...)@6.2.0] [USER username]@8.1.0 [ADDR ip:port]@8.1.0 "
+    f"[LADDR ip:port]@8.1.0 [SKIPME yes/no]@8.1.0 [MAXAGE maxage:integer]@8.1.0 {FILTERS}",
+    history=(
+        "2.8.12 Tells `id`",
+        "5.0.0 Takes `TYPE`",
+        "6.0.0 Tells `user`",
+        "6.2.0 Takes `ID`; tells `laddr`, `redir`, `argv-mem` and `tot-mem`",
+        "7.0.0 Tells `multi-mem`, `rbs`, `rbp` and `resp`",
+        "7.0.3 Tells `ssub`",
+        "8.1.0 Takes all filters of `CLIENT KILL`",
+        _MORE_FILTERS,
+    ),
+)
 def client_list(call: Call) -> Reply:
     id_of = partial(integer_else, refusal="Invalid client ID")
     return _listing(call, chosen(call, call.args[2:], skip_me=False, id_of=id_of))
@@ -123,20 +187,30 @@ def _with_running(call: Call, held: Buffers) -> Buffers:
     )
 
 
-@command("CLIENT|KILL", kind="server", arity=-3, flags="admin loading stale noscript", group="connection",
-         since="2.4.0", summary="Close connections", complexity="O(N) for N connections",
-         syntax="(filter: ip:port@-2.8.12 | "
-                "(new-format: [ID client-id:integer@2.8.12] | "
-                "[TYPE (normal_master_slave_pubsub: NORMAL | MASTER@3.2.0 | SLAVE | REPLICA@5.0.0 | PUBSUB)@2.8.12] | "
-                "[USER username] | [ADDR ip:port] | [LADDR ip:port@6.2.0] | [SKIPME yes/no] | "
-                f"[MAXAGE maxage:integer]@7.4.0 | {FILTERS.replace(' [', ' | [')})...)",
-         history=("2.8.12 Takes several filters",
-                  "2.8.12 Takes `ID`",
-                  "3.2.0 Takes `TYPE MASTER`",
-                  "5.0.0 Takes `TYPE REPLICA` beside `TYPE SLAVE`",
-                  "6.2.0 Takes `LADDR`",
-                  "7.4.0 Takes `MAXAGE`",
-                  _MORE_FILTERS))
+@command(
+    "CLIENT|KILL",
+    kind="server",
+    arity=-3,
+    flags="admin loading stale noscript",
+    group="connection",
+    since="2.4.0",
+    summary="Close connections",
+    complexity="O(N) for N connections",
+    syntax="(filter: ip:port@-2.8.12 | "
+    "(new-format: [ID client-id:integer@2.8.12] | "
+    "[TYPE (normal_master_slave_pubsub: NORMAL | MASTER@3.2.0 | SLAVE | REPLICA@5.0.0 | PUBSUB)@2.8.12] | "
+    "[USER username] | [ADDR ip:port] | [LADDR ip:port@6.2.0] | [SKIPME yes/no] | "
+    f"[MAXAGE maxage:integer]@7.4.0 | {FILTERS.replace(' [', ' | [')})...)",
+    history=(
+        "2.8.12 Takes several filters",
+        "2.8.12 Takes `ID`",
+        "3.2.0 Takes `TYPE MASTER`",
+        "5.0.0 Takes `TYPE REPLICA` beside `TYPE SLAVE`",
+        "6.2.0 Takes `LADDR`",
+        "7.4.0 Takes `MAXAGE`",
+        _MORE_FILTERS,
+    ),
+)
 def client_kill(call: Call) -> Reply:
     if len(call.args) == 3:
         for connection in list(call.server.clients.values()):
@@ -159,10 +233,17 @@ def _kill(call: Call, connection: Connection) -> None:
         connection.abort()
 
 
-@command("CLIENT|PAUSE", kind="server", arity=-3, flags=_ADMIN, group="connection", since="2.9.50",
-         summary="Hold back commands for a while",
-         syntax="timeout:integer [mode: WRITE | ALL]@6.2.0",
-         history=("6.2.0 Takes `WRITE` and `ALL`",))
+@command(
+    "CLIENT|PAUSE",
+    kind="server",
+    arity=-3,
+    flags=_ADMIN,
+    group="connection",
+    since="2.9.50",
+    summary="Hold back commands for a while",
+    syntax="timeout:integer [mode: WRITE | ALL]@6.2.0",
+    history=("6.2.0 Takes `WRITE` and `ALL`",),
+)
 def client_pause(call: Call) -> Reply | Later:
     """In the standalone view for all nodes, as it looks like one server; in the cluster view for this node."""
     args, pause = call.args, call.server.pause
@@ -178,8 +259,16 @@ def client_pause(call: Call) -> Reply | Later:
     return _tell_all(call, milliseconds or 1, everything=mode == b"ALL")
 
 
-@command("CLIENT|UNPAUSE", kind="server", arity=2, flags=_ADMIN, group="connection", since="6.2.0",
-         summary="End CLIENT PAUSE", complexity="O(N) for N clients that wait")
+@command(
+    "CLIENT|UNPAUSE",
+    kind="server",
+    arity=2,
+    flags=_ADMIN,
+    group="connection",
+    since="6.2.0",
+    summary="End CLIENT PAUSE",
+    complexity="O(N) for N clients that wait",
+)
 def client_unpause(call: Call) -> Reply | Later:
     call.server.pause.end()
     return _tell_all(call, 0, everything=False)
@@ -193,8 +282,16 @@ def _tell_all(call: Call, milliseconds: int, *, everything: bool) -> Reply | Lat
     return LATER
 
 
-@command("CLIENT|REPLY", kind="server", arity=3, flags="loading stale noscript", group="connection", since="3.2.0",
-         summary="Choose whether this connection gets replies", syntax="(on_off_skip: ON | OFF | SKIP)")
+@command(
+    "CLIENT|REPLY",
+    kind="server",
+    arity=3,
+    flags="loading stale noscript",
+    group="connection",
+    since="3.2.0",
+    summary="Choose whether this connection gets replies",
+    syntax="(on_off_skip: ON | OFF | SKIP)",
+)
 def client_reply(call: Call) -> Reply | Later:
     mode, session = call.args[2].upper(), call.session
     if mode == b"ON":
@@ -209,9 +306,17 @@ def client_reply(call: Call) -> Reply | Later:
     return OK if mode == b"ON" else LATER
 
 
-@command("CLIENT|UNBLOCK", kind="server", arity=-3, flags=_ADMIN, group="connection", since="5.0.0",
-         summary="Wake a blocked client", complexity="O(log N) for N connections",
-         syntax="client-id:integer [timeout_error: TIMEOUT | ERROR]")
+@command(
+    "CLIENT|UNBLOCK",
+    kind="server",
+    arity=-3,
+    flags=_ADMIN,
+    group="connection",
+    since="5.0.0",
+    summary="Wake a blocked client",
+    complexity="O(log N) for N connections",
+    syntax="client-id:integer [timeout_error: TIMEOUT | ERROR]",
+)
 def client_unblock(call: Call) -> Reply:
     args = call.args
     at_most(call, 4)
@@ -225,17 +330,32 @@ def client_unblock(call: Call) -> Reply:
     return 1
 
 
-@command("CLIENT|NO-TOUCH", kind="server", arity=3, flags="loading stale noscript", group="connection", since="7.2.0",
-         summary="Set a mode that only CLIENT LIST shows",
-         syntax="(enabled: ON | OFF)")
+@command(
+    "CLIENT|NO-TOUCH",
+    kind="server",
+    arity=3,
+    flags="loading stale noscript",
+    group="connection",
+    since="7.2.0",
+    summary="Set a mode that only CLIENT LIST shows",
+    syntax="(enabled: ON | OFF)",
+)
 def client_no_touch(call: Call) -> Reply:
     """As Redis 7.2 has it. Reads never change how idle a key is here, so there is nothing to refrain from."""
     call.session.no_touch = choice(call.args[2], b"ON", b"OFF")
     return OK
 
 
-@command("MONITOR", kind="server", arity=1, flags=_ADMIN, group="server", since="1.0.0",
-         summary="Show the commands of this node's clients as they run", complexity="")
+@command(
+    "MONITOR",
+    kind="server",
+    arity=1,
+    flags=_ADMIN,
+    group="server",
+    since="1.0.0",
+    summary="Show the commands of this node's clients as they run",
+    complexity="",
+)
 def monitor(call: Call) -> Reply | Later:
     """Shows what the clients of this node run, in both views. As in Redis, who monitors already gets no reply."""
     if call.in_transaction:
@@ -260,7 +380,8 @@ _KILL = (
     "All but MAXAGE, IDLE and SKIPME may have NOT- before them, such as NOT-NAME."
 )
 declare_help(
-    "CLIENT", "5.0.0",
+    "CLIENT",
+    "5.0.0",
     ("CAPA <capability> [<capability> ...]", "Hear what this client can do, which changes nothing."),
     ("CACHING (YES|NO)", "Choose whether the keys of the next command are tracked, after OPTIN or OPTOUT."),
     ("GETREDIR", "Tell which client gets the invalidations for this one."),
@@ -274,8 +395,10 @@ declare_help(
     ("PAUSE <timeout> [WRITE|ALL]", "Hold back writes, or all commands, for <timeout> milliseconds."),
     ("REPLY (ON|OFF|SKIP)", "Choose whether this connection gets replies; SKIP leaves out the next one."),
     ("UNBLOCK <clientid> [TIMEOUT|ERROR]", "Wake a blocked client as if its time were over, or with an error."),
-    ("TRACKING (ON|OFF) [REDIRECT <id>] [BCAST] [PREFIX <prefix> [...]]\n         [OPTIN] [OPTOUT] [NOLOOP]",
-     "Switch client-side caching on or off."),
+    (
+        "TRACKING (ON|OFF) [REDIRECT <id>] [BCAST] [PREFIX <prefix> [...]]\n         [OPTIN] [OPTOUT] [NOLOOP]",
+        "Switch client-side caching on or off.",
+    ),
     ("TRACKINGINFO", "Show how the keys of this connection are tracked."),
     ("NO-TOUCH (ON|OFF)", "Set a mode that only LIST shows."),
     ("NO-EVICT (ON|OFF)", "Choose whether this connection may be closed to free memory."),

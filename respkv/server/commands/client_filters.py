@@ -38,9 +38,7 @@ SYNTAX: Final = (
 """The filters that LIST and KILL have got together."""
 
 
-def chosen(
-    call: Call, words: Sequence[bytes], *, skip_me: bool, id_of: Callable[[bytes], int]
-) -> list[Connection]:
+def chosen(call: Call, words: Sequence[bytes], *, skip_me: bool, id_of: Callable[[bytes], int]) -> list[Connection]:
     """The connections to this node to which all of `words` apply; of a kind the last one counts. `skip_me`: not this
     one, unless SKIPME says otherwise. `id_of` reads an ID. Raises RespError."""
     tests: dict[bytes, Test] = {}

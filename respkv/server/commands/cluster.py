@@ -58,11 +58,19 @@ def _reachable(server: Server, node: str) -> bool:
     return node == server.node or node in server.peers.links
 
 
-@command("CLUSTER|SLOTS", kind="server", arity=2, flags="stale", group="cluster", since="3.0.0",
-         summary="List ranges of slots with the nodes that serve them", tips="nondeterministic_output",
-         complexity="O(N) for N nodes",
-         history=("4.0.0 Tells the IDs of nodes", "7.0.0 Tells further addresses of nodes"),
-         deprecated="7.0.0 `CLUSTER SHARDS`")
+@command(
+    "CLUSTER|SLOTS",
+    kind="server",
+    arity=2,
+    flags="stale",
+    group="cluster",
+    since="3.0.0",
+    summary="List ranges of slots with the nodes that serve them",
+    tips="nondeterministic_output",
+    complexity="O(N) for N nodes",
+    history=("4.0.0 Tells the IDs of nodes", "7.0.0 Tells further addresses of nodes"),
+    deprecated="7.0.0 `CLUSTER SHARDS`",
+)
 def cluster_slots(call: Call) -> Reply:
     server = call.server
     led = _led_by(server)
@@ -86,9 +94,17 @@ def _endpoint(call: Call, name: str) -> Endpoint:
     return call.server.endpoints.of(name, call.session)
 
 
-@command("CLUSTER|SHARDS", kind="server", arity=2, flags="stale", group="cluster", since="7.0.0",
-         summary="List the shards with their slots and nodes", tips="nondeterministic_output",
-         complexity="O(N) for N nodes")
+@command(
+    "CLUSTER|SHARDS",
+    kind="server",
+    arity=2,
+    flags="stale",
+    group="cluster",
+    since="7.0.0",
+    summary="List the shards with their slots and nodes",
+    tips="nondeterministic_output",
+    complexity="O(N) for N nodes",
+)
 def cluster_shards(call: Call) -> Reply:
     """One entry for each shard, in their order. A node is in the entry of every shard that it holds."""
     server = call.server
@@ -139,8 +155,17 @@ def _offset(server: Server, shard: Shard, name: str) -> int:
     return 0 if lag is None else group.log.last_index - lag
 
 
-@command("CLUSTER|NODES", kind="server", arity=2, flags="stale", group="cluster", since="3.0.0",
-         summary="List the nodes and their slots", tips="nondeterministic_output", complexity="O(N) for N nodes")
+@command(
+    "CLUSTER|NODES",
+    kind="server",
+    arity=2,
+    flags="stale",
+    group="cluster",
+    since="3.0.0",
+    summary="List the nodes and their slots",
+    tips="nondeterministic_output",
+    complexity="O(N) for N nodes",
+)
 def cluster_nodes(call: Call) -> Reply:
     server = call.server
     led = _led_by(server)
@@ -176,11 +201,29 @@ def _followed(server: Server, name: str) -> str | None:
     return next((owner for owner in owners if owner != name), None)
 
 
-@command("CLUSTER|REPLICAS", kind="server", arity=3, flags="admin stale", group="cluster", since="5.0.0",
-         summary="List the nodes that follow a master", tips="nondeterministic_output", syntax="node-id")
-@command("CLUSTER|SLAVES", kind="server", arity=3, flags="admin stale", group="cluster", since="3.0.0",
-         summary="List the nodes that follow a master", tips="nondeterministic_output", syntax="node-id",
-         deprecated="5.0.0 `CLUSTER REPLICAS`")
+@command(
+    "CLUSTER|REPLICAS",
+    kind="server",
+    arity=3,
+    flags="admin stale",
+    group="cluster",
+    since="5.0.0",
+    summary="List the nodes that follow a master",
+    tips="nondeterministic_output",
+    syntax="node-id",
+)
+@command(
+    "CLUSTER|SLAVES",
+    kind="server",
+    arity=3,
+    flags="admin stale",
+    group="cluster",
+    since="3.0.0",
+    summary="List the nodes that follow a master",
+    tips="nondeterministic_output",
+    syntax="node-id",
+    deprecated="5.0.0 `CLUSTER REPLICAS`",
+)
 def cluster_replicas(call: Call) -> Reply:
     """The lines of CLUSTER NODES that call the node their master."""
     server, name = call.server, _known_node(call)
@@ -199,15 +242,32 @@ def _known_node(call: Call) -> str:
     return name
 
 
-@command("CLUSTER|COUNT-FAILURE-REPORTS", kind="server", arity=3, flags="admin stale", group="cluster", since="3.0.0",
-         summary="Answer 1 if this node has lost the other, else 0", tips="nondeterministic_output", syntax="node-id")
+@command(
+    "CLUSTER|COUNT-FAILURE-REPORTS",
+    kind="server",
+    arity=3,
+    flags="admin stale",
+    group="cluster",
+    since="3.0.0",
+    summary="Answer 1 if this node has lost the other, else 0",
+    tips="nondeterministic_output",
+    syntax="node-id",
+)
 def cluster_count_failure_reports(call: Call) -> Reply:
     """Nodes do not report failures to each other: 1 if this node has no link to the other, else 0."""
     return int(not _reachable(call.server, _known_node(call)))
 
 
-@command("CLUSTER|INFO", kind="server", arity=2, flags="stale", group="cluster", since="3.0.0",
-         summary="Summarize the state of the cluster", tips="nondeterministic_output")
+@command(
+    "CLUSTER|INFO",
+    kind="server",
+    arity=2,
+    flags="stale",
+    group="cluster",
+    since="3.0.0",
+    summary="Summarize the state of the cluster",
+    tips="nondeterministic_output",
+)
 def cluster_info(call: Call) -> Reply:
     server, topology = call.server, call.server.topology
     led, counts = _led_by(server), server.peers.counts
@@ -237,14 +297,28 @@ def _messages(which: str, count: int, pings: int) -> dict[str, int]:
     return {**by_kind, f"cluster_stats_messages_{which}": count}
 
 
-@command("CLUSTER|MYID", kind="server", arity=2, flags="stale", group="cluster", since="3.0.0",
-         summary="Tell the ID of this node")
+@command(
+    "CLUSTER|MYID",
+    kind="server",
+    arity=2,
+    flags="stale",
+    group="cluster",
+    since="3.0.0",
+    summary="Tell the ID of this node",
+)
 def cluster_myid(call: Call) -> Reply:
     return call.server.topology.redis_id(call.server.node).encode()
 
 
-@command("CLUSTER|MYSHARDID", kind="server", arity=2, flags="stale", group="cluster", since="7.2.0",
-         summary="Tell what this node has in common with its master, or with its replicas")
+@command(
+    "CLUSTER|MYSHARDID",
+    kind="server",
+    arity=2,
+    flags="stale",
+    group="cluster",
+    since="7.2.0",
+    summary="Tell what this node has in common with its master, or with its replicas",
+)
 def cluster_myshardid(call: Call) -> Reply:
     """The ID of the master."""
     server = call.server
@@ -252,9 +326,17 @@ def cluster_myshardid(call: Call) -> Reply:
     return server.topology.redis_id(master or server.node).encode()
 
 
-@command("CLUSTER|LINKS", kind="server", arity=2, flags="stale", group="cluster", since="7.0.0",
-         summary="List the connections between this node and others", tips="nondeterministic_output",
-         complexity="O(N) for N nodes")
+@command(
+    "CLUSTER|LINKS",
+    kind="server",
+    arity=2,
+    flags="stale",
+    group="cluster",
+    since="7.0.0",
+    summary="List the connections between this node and others",
+    tips="nondeterministic_output",
+    complexity="O(N) for N nodes",
+)
 def cluster_links(call: Call) -> Reply:
     """The connection to a node carries both ways, and is told as the two links that Redis has for that."""
     server = call.server
@@ -299,8 +381,16 @@ REFUSED = {  # subcommand to arity, since, syntax and reason
 
 
 def _refuse(name: str, arity: int, since: str, syntax: str, reason: str) -> None:
-    @command(f"CLUSTER|{name}", kind="server", arity=arity, flags="admin stale", group="cluster", since=since,
-             summary=f"Refused: {reason}", syntax=syntax)
+    @command(
+        f"CLUSTER|{name}",
+        kind="server",
+        arity=arity,
+        flags="admin stale",
+        group="cluster",
+        since=since,
+        summary=f"Refused: {reason}",
+        syntax=syntax,
+    )
     def refused(call: Call) -> Reply:
         raise errors.generic(f"CLUSTER {name} is not supported: {reason}")
 
@@ -309,24 +399,39 @@ for _name, _declared in REFUSED.items():
     _refuse(_name, *_declared)
 
 
-@command("CLUSTER|BUMPEPOCH", kind="server", arity=2, flags="admin stale no_async_loading", group="cluster",
-         since="3.0.0", summary="Tell the epoch of the map, which needs no advancing", tips="nondeterministic_output")
+@command(
+    "CLUSTER|BUMPEPOCH",
+    kind="server",
+    arity=2,
+    flags="admin stale no_async_loading",
+    group="cluster",
+    since="3.0.0",
+    summary="Tell the epoch of the map, which needs no advancing",
+    tips="nondeterministic_output",
+)
 def cluster_bumpepoch(call: Call) -> Reply:
     return Simple(b"STILL %d" % call.server.topology.epoch)
 
 
-@command("CLUSTER|SAVECONFIG", kind="server", arity=2, flags="admin stale no_async_loading", group="cluster",
-         since="3.0.0", summary="Do nothing, as the map is on disk already")
+@command(
+    "CLUSTER|SAVECONFIG",
+    kind="server",
+    arity=2,
+    flags="admin stale no_async_loading",
+    group="cluster",
+    since="3.0.0",
+    summary="Do nothing, as the map is on disk already",
+)
 def cluster_saveconfig(call: Call) -> Reply:
     return OK
 
 
 _HELP_OF_NODES = (
-    "List the nodes, a line for each:\n"
-    "<id> <ip:port@peer-port> <flags> <master> <ping> <pong> <epoch> <link> <slots>"
+    "List the nodes, a line for each:\n<id> <ip:port@peer-port> <flags> <master> <ping> <pong> <epoch> <link> <slots>"
 )
 declare_help(
-    "CLUSTER", "5.0.0",
+    "CLUSTER",
+    "5.0.0",
     ("COUNTKEYSINSLOT <slot>", "Count the keys of <slot> in this node's replica."),
     ("COUNT-FAILURE-REPORTS <node-id>", "Answer 1 if this node has lost the other, else 0."),
     ("GETKEYSINSLOT <slot> <count>", "List up to <count> keys of <slot> in this node's replica."),

@@ -15,15 +15,32 @@ from respkv.server.dispatch.router import Call
 from respkv.shard.machine import Machine
 
 
-@command("CLUSTER|KEYSLOT", kind="server", arity=3, flags="stale", group="cluster", since="3.0.0",
-         summary="Tell the slot of a key", complexity="O(N) for N bytes", syntax="key:string")
+@command(
+    "CLUSTER|KEYSLOT",
+    kind="server",
+    arity=3,
+    flags="stale",
+    group="cluster",
+    since="3.0.0",
+    summary="Tell the slot of a key",
+    complexity="O(N) for N bytes",
+    syntax="key:string",
+)
 def cluster_keyslot(call: Call) -> Reply:
     return slot_of(call.args[2])
 
 
-@command("CLUSTER|COUNTKEYSINSLOT", kind="server", arity=3, flags="stale", group="cluster", since="3.0.0",
-         summary="Count the keys of a slot in this node's replica", syntax="slot:integer",
-         complexity="O(N) for N keys in the slot")
+@command(
+    "CLUSTER|COUNTKEYSINSLOT",
+    kind="server",
+    arity=3,
+    flags="stale",
+    group="cluster",
+    since="3.0.0",
+    summary="Count the keys of a slot in this node's replica",
+    syntax="slot:integer",
+    complexity="O(N) for N keys in the slot",
+)
 def cluster_countkeysinslot(call: Call) -> Reply:
     slot = integer(call.args[2])
     if not 0 <= slot < SLOTS:
@@ -31,9 +48,18 @@ def cluster_countkeysinslot(call: Call) -> Reply:
     return len(_keys_in_slot(call, slot))
 
 
-@command("CLUSTER|GETKEYSINSLOT", kind="server", arity=4, flags="stale", group="cluster", since="3.0.0",
-         summary="List keys of a slot in this node's replica", tips="nondeterministic_output",
-         complexity="O(N) for N keys in the slot", syntax="slot:integer count:integer")
+@command(
+    "CLUSTER|GETKEYSINSLOT",
+    kind="server",
+    arity=4,
+    flags="stale",
+    group="cluster",
+    since="3.0.0",
+    summary="List keys of a slot in this node's replica",
+    tips="nondeterministic_output",
+    complexity="O(N) for N keys in the slot",
+    syntax="slot:integer count:integer",
+)
 def cluster_getkeysinslot(call: Call) -> Reply:
     slot, count = integer(call.args[2]), integer(call.args[3])
     if not 0 <= slot < SLOTS or count < 0:
@@ -94,11 +120,19 @@ def _slot(text: bytes) -> int:
     return slot
 
 
-@command("CLUSTER|SLOT-STATS", kind="server", arity=-4, flags="loading stale", group="cluster", since="8.2.0",
-         summary="Count the keys of slots", tips="nondeterministic_output request_policy:all_shards",
-         complexity="O(N) for N slots, O(N*log(N)) with ORDERBY",
-         syntax="(filter: SLOTSRANGE (slotsrange: start-slot:integer end-slot:integer) | "
-                "ORDERBY (orderby: metric [LIMIT limit:integer] [order: ASC | DESC]))")
+@command(
+    "CLUSTER|SLOT-STATS",
+    kind="server",
+    arity=-4,
+    flags="loading stale",
+    group="cluster",
+    since="8.2.0",
+    summary="Count the keys of slots",
+    tips="nondeterministic_output request_policy:all_shards",
+    complexity="O(N) for N slots, O(N*log(N)) with ORDERBY",
+    syntax="(filter: SLOTSRANGE (slotsrange: start-slot:integer end-slot:integer) | "
+    "ORDERBY (orderby: metric [LIMIT limit:integer] [order: ASC | DESC]))",
+)
 def cluster_slot_stats(call: Call) -> Reply:
     """Of the slots whose master this node is. There is one figure, `key-count`."""
     name, words = call.args[2].upper(), call.args[3:]

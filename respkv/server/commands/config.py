@@ -26,10 +26,18 @@ log = structlog.get_logger()
 container("CONFIG", group="server", since="2.0.0", summary="Look at the configuration of this node and change it")
 
 
-@command("CONFIG|GET", kind="server", arity=-3, flags="admin loading stale noscript", group="server", since="2.0.0",
-         summary="Show parameters and their values", complexity="O(N) for N patterns",
-         syntax="(parameter: parameter)...",
-         history=("7.0.0 Takes several patterns",))
+@command(
+    "CONFIG|GET",
+    kind="server",
+    arity=-3,
+    flags="admin loading stale noscript",
+    group="server",
+    since="2.0.0",
+    summary="Show parameters and their values",
+    complexity="O(N) for N patterns",
+    syntax="(parameter: parameter)...",
+    history=("7.0.0 Takes several patterns",),
+)
 def config_get(call: Call) -> Reply:
     known = call.server.config.parameters()
     if call.session.cluster_view:
@@ -46,10 +54,19 @@ def config_get(call: Call) -> Reply:
     return dict(found)
 
 
-@command("CONFIG|SET", kind="server", arity=-4, flags="admin loading stale noscript", group="server", since="2.0.0",
-         summary="Change parameters while the node runs", complexity="O(N) for N parameters",
-         tips="request_policy:all_nodes response_policy:all_succeeded", syntax="(parameter_value: parameter value)...",
-         history=("7.0.0 Takes several parameters",))
+@command(
+    "CONFIG|SET",
+    kind="server",
+    arity=-4,
+    flags="admin loading stale noscript",
+    group="server",
+    since="2.0.0",
+    summary="Change parameters while the node runs",
+    complexity="O(N) for N parameters",
+    tips="request_policy:all_nodes response_policy:all_succeeded",
+    syntax="(parameter_value: parameter value)...",
+    history=("7.0.0 Takes several parameters",),
+)
 def config_set(call: Call) -> Reply:
     args = call.args
     if len(args) % 2:
@@ -86,15 +103,29 @@ def _bytes(value: str) -> bytes:
     return value.encode(errors="surrogateescape")
 
 
-@command("CONFIG|RESETSTAT", kind="server", arity=2, flags="admin loading stale noscript", group="server",
-         since="2.0.0", summary="Start the counters of INFO anew")
+@command(
+    "CONFIG|RESETSTAT",
+    kind="server",
+    arity=2,
+    flags="admin loading stale noscript",
+    group="server",
+    since="2.0.0",
+    summary="Start the counters of INFO anew",
+)
 def config_resetstat(call: Call) -> Reply:
     call.server.reset_stats()
     return OK
 
 
-@command("CONFIG|REWRITE", kind="server", arity=2, flags="admin loading stale noscript", group="server", since="2.8.0",
-         summary="Write what CONFIG SET has changed to the configuration file")
+@command(
+    "CONFIG|REWRITE",
+    kind="server",
+    arity=2,
+    flags="admin loading stale noscript",
+    group="server",
+    since="2.8.0",
+    summary="Write what CONFIG SET has changed to the configuration file",
+)
 def config_rewrite(call: Call) -> Reply:
     """Writes what CONFIG SET has changed into the TOML file; comments and all else in it stay."""
     from respkv.config.rewrite import rewritten
@@ -112,7 +143,8 @@ def config_rewrite(call: Call) -> Reply:
 
 
 declare_help(
-    "CONFIG", "5.0.0",
+    "CONFIG",
+    "5.0.0",
     ("GET <pattern>", "Show the parameters whose names match <pattern>."),
     ("SET <directive> <value>", "Change a parameter while the node runs."),
     ("RESETSTAT", "Start the counters of INFO anew."),

@@ -16,9 +16,17 @@ from respkv.server.dispatch.router import Call
 from respkv.server.session.session import Session
 
 
-@command("PING", kind="server", arity=-1, flags="fast", group="connection", since="1.0.0",
-         summary="Check that the server answers", tips="request_policy:all_shards response_policy:all_succeeded",
-         syntax="[message]")
+@command(
+    "PING",
+    kind="server",
+    arity=-1,
+    flags="fast",
+    group="connection",
+    since="1.0.0",
+    summary="Check that the server answers",
+    tips="request_policy:all_shards response_policy:all_succeeded",
+    syntax="[message]",
+)
 def ping(call: Call) -> Reply:
     args = call.args
     if len(args) > 2:
@@ -28,16 +36,31 @@ def ping(call: Call) -> Reply:
     return args[1] if len(args) == 2 else PONG
 
 
-@command("ECHO", kind="server", arity=2, flags="fast loading stale", group="connection", since="1.0.0",
-         summary="Send a message back", syntax="message")
+@command(
+    "ECHO",
+    kind="server",
+    arity=2,
+    flags="fast loading stale",
+    group="connection",
+    since="1.0.0",
+    summary="Send a message back",
+    syntax="message",
+)
 def echo(call: Call) -> Reply:
     return call.args[1]
 
 
-@command("HELLO", kind="server", arity=-1, flags="fast loading stale noscript no_auth allow_busy", group="connection",
-         since="6.0.0", summary="Choose the protocol, with a login and a name if given",
-         syntax="[arguments: protover:integer [AUTH (username_password: username password)] [SETNAME clientname]]",
-         history=("6.2.0 Takes no arguments as well, and then changes nothing",))
+@command(
+    "HELLO",
+    kind="server",
+    arity=-1,
+    flags="fast loading stale noscript no_auth allow_busy",
+    group="connection",
+    since="6.0.0",
+    summary="Choose the protocol, with a login and a name if given",
+    syntax="[arguments: protover:integer [AUTH (username_password: username password)] [SETNAME clientname]]",
+    history=("6.2.0 Takes no arguments as well, and then changes nothing",),
+)
 def hello(call: Call) -> Reply:
     args, session = call.args, call.session
     protocol = _protocol(args[1]) if len(args) > 1 else session.protocol
@@ -82,10 +105,18 @@ def _protocol(text: bytes) -> int:
     return protocol
 
 
-@command("AUTH", kind="server", arity=-2, flags="fast loading stale noscript no_auth allow_busy", group="connection",
-         since="1.0.0", summary="Log in",
-         complexity="O(N) for N passwords of the user", syntax="[username@6.0.0] password",
-         history=("6.0.0 Takes a username",))
+@command(
+    "AUTH",
+    kind="server",
+    arity=-2,
+    flags="fast loading stale noscript no_auth allow_busy",
+    group="connection",
+    since="1.0.0",
+    summary="Log in",
+    complexity="O(N) for N passwords of the user",
+    syntax="[username@6.0.0] password",
+    history=("6.0.0 Takes a username",),
+)
 def auth(call: Call) -> Reply:
     args = call.args
     if len(args) > 3:
@@ -109,23 +140,45 @@ def is_printable(text: bytes) -> bool:
     return all(0x21 <= byte <= 0x7E for byte in text)
 
 
-@command("SELECT", kind="server", arity=2, flags="fast loading stale", group="connection", since="1.0.0",
-         summary="Choose the database for the commands that follow", syntax="index:integer")
+@command(
+    "SELECT",
+    kind="server",
+    arity=2,
+    flags="fast loading stale",
+    group="connection",
+    since="1.0.0",
+    summary="Choose the database for the commands that follow",
+    syntax="index:integer",
+)
 def select(call: Call) -> Reply:
     call.session.database = database_for(call.connection, "select", call.args[1])
     call.connection.update_reasons()
     return OK
 
 
-@command("QUIT", kind="server", arity=-1, flags="fast loading stale noscript no_auth allow_busy", group="connection",
-         since="1.0.0", summary="Close this connection")
+@command(
+    "QUIT",
+    kind="server",
+    arity=-1,
+    flags="fast loading stale noscript no_auth allow_busy",
+    group="connection",
+    since="1.0.0",
+    summary="Close this connection",
+)
 def quit_(call: Call) -> Reply:
     call.connection.close_after_replies()
     return OK
 
 
-@command("RESET", kind="server", arity=1, flags="fast loading stale noscript no_auth allow_busy", group="connection",
-         since="6.2.0", summary="Put this connection back into its first state")
+@command(
+    "RESET",
+    kind="server",
+    arity=1,
+    flags="fast loading stale noscript no_auth allow_busy",
+    group="connection",
+    since="6.2.0",
+    summary="Put this connection back into its first state",
+)
 def reset(call: Call) -> Reply:
     messages = call.server.outbox.take(call.connection)
     call.connection.deauthenticated()
@@ -135,18 +188,42 @@ def reset(call: Call) -> Reply:
 # --- what clients of a Redis Cluster say first ---
 
 
-@command("READONLY", kind="server", arity=1, flags="fast loading stale", group="cluster", since="3.0.0",
-         categories="connection", summary="Let this node answer reads from its own replica")
-@command("READWRITE", kind="server", arity=1, flags="fast loading stale", group="cluster", since="3.0.0",
-         categories="connection", summary="End READONLY")
+@command(
+    "READONLY",
+    kind="server",
+    arity=1,
+    flags="fast loading stale",
+    group="cluster",
+    since="3.0.0",
+    categories="connection",
+    summary="Let this node answer reads from its own replica",
+)
+@command(
+    "READWRITE",
+    kind="server",
+    arity=1,
+    flags="fast loading stale",
+    group="cluster",
+    since="3.0.0",
+    categories="connection",
+    summary="End READONLY",
+)
 def readonly(call: Call) -> Reply:
     _only_in_cluster_view(call)
     call.session.readonly = call.args[0].upper() == b"READONLY"
     return OK
 
 
-@command("ASKING", kind="server", arity=1, flags="fast", group="cluster", since="3.0.0", categories="connection",
-         summary="Do nothing, as no node ever answers `-ASK`")
+@command(
+    "ASKING",
+    kind="server",
+    arity=1,
+    flags="fast",
+    group="cluster",
+    since="3.0.0",
+    categories="connection",
+    summary="Do nothing, as no node ever answers `-ASK`",
+)
 def asking(call: Call) -> Reply:
     _only_in_cluster_view(call)
     return OK

@@ -11,8 +11,16 @@ from respkv.server.dispatch.router import Call
 def container(name: str, *, group: str, group_category: bool = True, since: str, summary: str) -> None:
     """Declares a command that does nothing by itself: without a subcommand it is refused."""
 
-    @command(name, kind="server", arity=-2, group=group, group_category=group_category, since=since, summary=summary,
-             complexity="That of the subcommand")
+    @command(
+        name,
+        kind="server",
+        arity=-2,
+        group=group,
+        group_category=group_category,
+        since=since,
+        summary=summary,
+        complexity="That of the subcommand",
+    )
     def refused(call: Call) -> Reply:
         raise errors.unknown_subcommand(call.args[0], call.args[1])
 
@@ -22,8 +30,17 @@ def declare_help(
 ) -> None:
     """Declares the subcommand HELP of the command `name`; `entries` as for `help_reply`."""
 
-    @command(f"{name}|HELP", kind="server", arity=2, flags="loading stale", group=COMMANDS[name.encode()].group,
-             group_category=group_category, categories=categories, since=since, summary="Explain the subcommands")
+    @command(
+        f"{name}|HELP",
+        kind="server",
+        arity=2,
+        flags="loading stale",
+        group=COMMANDS[name.encode()].group,
+        group_category=group_category,
+        categories=categories,
+        since=since,
+        summary="Explain the subcommands",
+    )
     def explain(call: Call) -> Reply:
         return help_reply(name, *entries)
 
@@ -46,14 +63,16 @@ def help_reply(name: str, *entries: tuple[str, str]) -> list[Simple]:
 # --- of commands whose other subcommands are in `respkv.commands` ---
 
 declare_help(
-    "OBJECT", "6.2.0",
+    "OBJECT",
+    "6.2.0",
     ("ENCODING <key>", "Tell how Redis would encode the value."),
     ("FREQ <key>", "Tell how often the key is used, from 0 to 255 on a logarithmic scale."),
     ("IDLETIME <key>", "Tell for how many seconds the key was not used."),
     ("REFCOUNT <key>", "Tell how often Redis would share the value."),
 )
 declare_help(
-    "XGROUP", "5.0.0",
+    "XGROUP",
+    "5.0.0",
     ("CREATE <key> <groupname> <id|$> [MKSTREAM] [ENTRIESREAD <n>]", "Make a group that begins behind an id."),
     ("CREATECONSUMER <key> <groupname> <consumer>", "Make a consumer."),
     ("DELCONSUMER <key> <groupname> <consumer>", "Remove a consumer."),
@@ -61,13 +80,15 @@ declare_help(
     ("SETID <key> <groupname> <id|$> [ENTRIESREAD <n>]", "Set the last id that a group was given."),
 )
 declare_help(
-    "XINFO", "5.0.0",
+    "XINFO",
+    "5.0.0",
     ("CONSUMERS <key> <groupname>", "List the consumers of a group."),
     ("GROUPS <key>", "List the groups of a stream."),
     ("STREAM <key> [FULL [COUNT <count>]]", "Describe a stream."),
 )
 declare_help(
-    "SCRIPT", "5.0.0",
+    "SCRIPT",
+    "5.0.0",
     ("DEBUG NO", "Do nothing: there is no debugger."),
     ("EXISTS <sha1> [<sha1> ...]", "Tell which scripts are known."),
     ("FLUSH [ASYNC|SYNC]", "Forget all scripts."),
@@ -76,7 +97,8 @@ declare_help(
     ("SHOW <sha1>", "Tell the text of a script."),
 )
 declare_help(
-    "FUNCTION", "7.0.0",
+    "FUNCTION",
+    "7.0.0",
     ("DELETE <library>", "Delete a library."),
     ("DUMP", "Answer all libraries as one string."),
     ("FLUSH [ASYNC|SYNC]", "Delete all libraries."),

@@ -56,8 +56,17 @@ _AT_ONCE = 1000
 _tasks: set[asyncio.Task[None]] = set()  # the loop itself does not keep them
 
 
-@command("DEBUG", kind="server", arity=-2, flags="admin loading stale noscript", group="server", since="1.0.0",
-         complexity="That of the subcommand", summary="Test this node and look into it", doc_flags="syscmd")
+@command(
+    "DEBUG",
+    kind="server",
+    arity=-2,
+    flags="admin loading stale noscript",
+    group="server",
+    since="1.0.0",
+    complexity="That of the subcommand",
+    summary="Test this node and look into it",
+    doc_flags="syscmd",
+)
 def debug(call: Call) -> Reply | Later:
     _check_allowed(call)
     known = _SUBCOMMANDS.get(call.args[1].upper())

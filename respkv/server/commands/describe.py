@@ -31,23 +31,50 @@ def _encoded_info(spec: Spec, protocol: int) -> Encoded:
     return Encoded(encode(describe.info(spec), protocol))
 
 
-@command("COMMAND", kind="server", arity=-1, flags="loading stale", group="server", since="2.8.13",
-         categories="connection", summary="Describe all commands", complexity="O(N) for N commands", tips=_ORDER)
+@command(
+    "COMMAND",
+    kind="server",
+    arity=-1,
+    flags="loading stale",
+    group="server",
+    since="2.8.13",
+    categories="connection",
+    summary="Describe all commands",
+    complexity="O(N) for N commands",
+    tips=_ORDER,
+)
 def command_(call: Call) -> Reply:
     return [_encoded_info(spec, call.session.protocol) for spec in _every(call)]
 
 
-@command("COMMAND|COUNT", kind="server", arity=2, flags="loading stale", group="server", since="2.8.13",
-         categories="connection", summary="Count the commands")
+@command(
+    "COMMAND|COUNT",
+    kind="server",
+    arity=2,
+    flags="loading stale",
+    group="server",
+    since="2.8.13",
+    categories="connection",
+    summary="Count the commands",
+)
 def command_count(call: Call) -> Reply:
     return len(_every(call))
 
 
-@command("COMMAND|INFO", kind="server", arity=-2, flags="loading stale", group="server", since="2.8.13",
-         categories="connection", complexity="O(N) for N commands", tips=_ORDER,
-         summary="Describe the commands that are named, or all",
-         syntax="[command-name...]",
-         history=("7.0.0 Describes all commands when none is named",))
+@command(
+    "COMMAND|INFO",
+    kind="server",
+    arity=-2,
+    flags="loading stale",
+    group="server",
+    since="2.8.13",
+    categories="connection",
+    complexity="O(N) for N commands",
+    tips=_ORDER,
+    summary="Describe the commands that are named, or all",
+    syntax="[command-name...]",
+    history=("7.0.0 Describes all commands when none is named",),
+)
 def command_info(call: Call) -> Reply:
     names = call.args[2:]
     if not names:
@@ -56,18 +83,38 @@ def command_info(call: Call) -> Reply:
     return [None if spec is None else describe.info(spec) for spec in specs]
 
 
-@command("COMMAND|DOCS", kind="server", arity=-2, flags="loading stale", group="server", since="7.0.0",
-         categories="connection", summary="Explain commands and their arguments",
-         complexity="O(N) for N commands", tips=_ORDER, syntax="[command-name...]")
+@command(
+    "COMMAND|DOCS",
+    kind="server",
+    arity=-2,
+    flags="loading stale",
+    group="server",
+    since="7.0.0",
+    categories="connection",
+    summary="Explain commands and their arguments",
+    complexity="O(N) for N commands",
+    tips=_ORDER,
+    syntax="[command-name...]",
+)
 def command_docs(call: Call) -> Reply:
     names = call.args[2:]
     specs = [named(call.server.renamed, name) for name in names] if names else _every(call)
     return {spec.name.encode(): describe.docs(spec) for spec in specs if spec is not None}
 
 
-@command("COMMAND|LIST", kind="server", arity=-2, flags="loading stale", group="server", since="7.0.0",
-         categories="connection", summary="List the names of commands", complexity="O(N) for N commands", tips=_ORDER,
-         syntax="[FILTERBY (filterby: MODULE module-name | ACLCAT category | PATTERN pattern)]")
+@command(
+    "COMMAND|LIST",
+    kind="server",
+    arity=-2,
+    flags="loading stale",
+    group="server",
+    since="7.0.0",
+    categories="connection",
+    summary="List the names of commands",
+    complexity="O(N) for N commands",
+    tips=_ORDER,
+    syntax="[FILTERBY (filterby: MODULE module-name | ACLCAT category | PATTERN pattern)]",
+)
 def command_list(call: Call) -> Reply:
     args = call.args
     every = [each for spec in _every(call) for each in (spec, *describe.children(spec))]
@@ -109,18 +156,34 @@ def _no_keys(spec: Spec) -> Reply:
     return [] if "no_mandatory_keys" in spec.flags else errors.generic("Invalid arguments specified for command")
 
 
-@command("COMMAND|GETKEYS", kind="server", arity=-4, flags="loading stale", group="server", since="2.8.13",
-         categories="connection", summary="Find the keys among the arguments of a command",
-         complexity="O(N) for N arguments")
+@command(
+    "COMMAND|GETKEYS",
+    kind="server",
+    arity=-4,
+    flags="loading stale",
+    group="server",
+    since="2.8.13",
+    categories="connection",
+    summary="Find the keys among the arguments of a command",
+    complexity="O(N) for N arguments",
+)
 def command_getkeys(call: Call) -> Reply:
     args = call.args[2:]
     spec = _parse(call, args)
     return list(spec_keys(spec, args)) or _no_keys(spec)
 
 
-@command("COMMAND|GETKEYSANDFLAGS", kind="server", arity=-4, flags="loading stale", group="server", since="7.0.0",
-         categories="connection", summary="Find the keys among the arguments of a command, and what it does with them",
-         complexity="O(N) for N arguments")
+@command(
+    "COMMAND|GETKEYSANDFLAGS",
+    kind="server",
+    arity=-4,
+    flags="loading stale",
+    group="server",
+    since="7.0.0",
+    categories="connection",
+    summary="Find the keys among the arguments of a command, and what it does with them",
+    complexity="O(N) for N arguments",
+)
 def command_getkeysandflags(call: Call) -> Reply:
     args = call.args[2:]
     spec = _parse(call, args)
@@ -128,7 +191,8 @@ def command_getkeysandflags(call: Call) -> Reply:
 
 
 declare_help(
-    "COMMAND", "5.0.0",
+    "COMMAND",
+    "5.0.0",
     ("(no subcommand)", "Describe all commands."),
     ("COUNT", "Count the commands."),
     ("LIST", "List the names of the commands."),

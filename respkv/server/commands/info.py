@@ -39,10 +39,19 @@ SECTIONS: dict[str, Callable[[Call], Fields]] = {
 _ONLY_WITH_ALL = frozenset(("commandstats", "latencystats"))
 
 
-@command("INFO", kind="server", arity=-1, flags="loading stale", group="server", since="1.0.0", categories="dangerous",
-         summary="Show figures about this node",
-         tips="nondeterministic_output request_policy:all_shards response_policy:special", syntax="[section...]",
-         history=("7.0.0 Takes several sections",))
+@command(
+    "INFO",
+    kind="server",
+    arity=-1,
+    flags="loading stale",
+    group="server",
+    since="1.0.0",
+    categories="dangerous",
+    summary="Show figures about this node",
+    tips="nondeterministic_output request_policy:all_shards response_policy:special",
+    syntax="[section...]",
+    history=("7.0.0 Takes several sections",),
+)
 def info(call: Call) -> Reply:
     wanted = _wanted([arg.decode(errors="replace").lower() for arg in call.args[1:]])
     parts = []

@@ -20,22 +20,48 @@ _TIPS = "nondeterministic_output request_policy:all_nodes response_policy:specia
 container("LATENCY", group="server", since="2.8.13", summary="Look at what kept this node from serving")
 
 
-@command("LATENCY|LATEST", kind="server", arity=2, flags=_FLAGS, group="server", since="2.8.13", tips=_TIPS,
-         summary="Show the last latency spike of each event")
+@command(
+    "LATENCY|LATEST",
+    kind="server",
+    arity=2,
+    flags=_FLAGS,
+    group="server",
+    since="2.8.13",
+    tips=_TIPS,
+    summary="Show the last latency spike of each event",
+)
 def latency_latest(call: Call) -> Reply:
     events = call.server.timekeeper.latency.events.items()
     return [[name.encode(), e.samples[-1].at_s, e.samples[-1].millis, e.max_ms] for name, e in events]
 
 
-@command("LATENCY|HISTORY", kind="server", arity=3, flags=_FLAGS, group="server", since="2.8.13", tips=_TIPS,
-         summary="List the latency spikes of one event", syntax="event")
+@command(
+    "LATENCY|HISTORY",
+    kind="server",
+    arity=3,
+    flags=_FLAGS,
+    group="server",
+    since="2.8.13",
+    tips=_TIPS,
+    summary="List the latency spikes of one event",
+    syntax="event",
+)
 def latency_history(call: Call) -> Reply:
     event = call.server.timekeeper.latency.events.get(_text(call.args[2]))
     return [list(sample) for sample in event.samples] if event else []
 
 
-@command("LATENCY|GRAPH", kind="server", arity=3, flags=_FLAGS, group="server", since="2.8.13", tips=_TIPS,
-         summary="Draw the latency spikes of one event", syntax="event")
+@command(
+    "LATENCY|GRAPH",
+    kind="server",
+    arity=3,
+    flags=_FLAGS,
+    group="server",
+    since="2.8.13",
+    tips=_TIPS,
+    summary="Draw the latency spikes of one event",
+    syntax="event",
+)
 def latency_graph(call: Call) -> Reply:
     name = _text(call.args[2])
     event = call.server.timekeeper.latency.events.get(name)
@@ -44,23 +70,48 @@ def latency_graph(call: Call) -> Reply:
     return Verbatim(graph(name, event).encode())
 
 
-@command("LATENCY|RESET", kind="server", arity=-2, flags=_FLAGS, group="server", since="2.8.13",
-         tips="request_policy:all_nodes response_policy:all_succeeded",
-         summary="Forget the latency spikes of some events, or of all", syntax="[event...]")
+@command(
+    "LATENCY|RESET",
+    kind="server",
+    arity=-2,
+    flags=_FLAGS,
+    group="server",
+    since="2.8.13",
+    tips="request_policy:all_nodes response_policy:all_succeeded",
+    summary="Forget the latency spikes of some events, or of all",
+    syntax="[event...]",
+)
 def latency_reset(call: Call) -> Reply:
     return call.server.timekeeper.latency.reset(list(map(_text, call.args[2:])))
 
 
-@command("LATENCY|DOCTOR", kind="server", arity=2, flags=_FLAGS, group="server", since="2.8.13", tips=_TIPS,
-         summary="Explain latency spikes and what to do about them")
+@command(
+    "LATENCY|DOCTOR",
+    kind="server",
+    arity=2,
+    flags=_FLAGS,
+    group="server",
+    since="2.8.13",
+    tips=_TIPS,
+    summary="Explain latency spikes and what to do about them",
+)
 def latency_doctor(call: Call) -> Reply:
     slower_than_us = call.server.config.config.slowlog_slower_than_us
     return Verbatim(report(call.server.timekeeper.latency, slower_than_us).encode())
 
 
-@command("LATENCY|HISTOGRAM", kind="server", arity=-2, flags=_FLAGS, group="server", since="7.0.0", tips=_TIPS,
-         complexity="O(N) for N commands", summary="Show how long commands took, as histograms",
-         syntax="[command...]")
+@command(
+    "LATENCY|HISTOGRAM",
+    kind="server",
+    arity=-2,
+    flags=_FLAGS,
+    group="server",
+    since="7.0.0",
+    tips=_TIPS,
+    complexity="O(N) for N commands",
+    summary="Show how long commands took, as histograms",
+    syntax="[command...]",
+)
 def latency_histogram(call: Call) -> Reply:
     wanted = [find(name) for name in call.args[2:]]
     called = call.server.stats.commands_called()
@@ -77,7 +128,8 @@ def _is_one_of(spec: Spec, wanted: list[Spec | None]) -> bool:
 
 
 declare_help(
-    "LATENCY", "2.8.13",
+    "LATENCY",
+    "2.8.13",
     ("DOCTOR", "Explain the latency spikes and what to do about them."),
     ("GRAPH <event>", "Draw the spikes of <event>."),
     ("HISTORY <event>", "List the spikes of <event>: Unix time and milliseconds."),
@@ -97,10 +149,19 @@ def _text(name: bytes) -> str:
 container("SLOWLOG", group="server", since="2.2.12", summary="Look at the commands that took long")
 
 
-@command("SLOWLOG|GET", kind="server", arity=-2, flags="admin loading stale", group="server", since="2.2.12",
-         tips="request_policy:all_nodes nondeterministic_output",
-         complexity="O(N) for N entries", summary="Show the newest entries of the slow log",
-         syntax="[count:integer]", history=("4.0.0 Tells the client's address and name",))
+@command(
+    "SLOWLOG|GET",
+    kind="server",
+    arity=-2,
+    flags="admin loading stale",
+    group="server",
+    since="2.2.12",
+    tips="request_policy:all_nodes nondeterministic_output",
+    complexity="O(N) for N entries",
+    summary="Show the newest entries of the slow log",
+    syntax="[count:integer]",
+    history=("4.0.0 Tells the client's address and name",),
+)
 def slowlog_get(call: Call) -> Reply:
     at_most(call, 3)
     count = _SHOWN_ENTRIES
@@ -110,16 +171,31 @@ def slowlog_get(call: Call) -> Reply:
     return [[e.id, e.at_s, e.micros, e.args, e.address, e.name] for e in entries]
 
 
-@command("SLOWLOG|LEN", kind="server", arity=2, flags="admin loading stale", group="server", since="2.2.12",
-         tips="request_policy:all_nodes response_policy:agg_sum nondeterministic_output",
-         summary="Count the entries of the slow log")
+@command(
+    "SLOWLOG|LEN",
+    kind="server",
+    arity=2,
+    flags="admin loading stale",
+    group="server",
+    since="2.2.12",
+    tips="request_policy:all_nodes response_policy:agg_sum nondeterministic_output",
+    summary="Count the entries of the slow log",
+)
 def slowlog_len(call: Call) -> Reply:
     return len(call.server.timekeeper.slowlog)
 
 
-@command("SLOWLOG|RESET", kind="server", arity=2, flags="admin loading stale", group="server", since="2.2.12",
-         complexity="O(N) for N entries",
-         tips="request_policy:all_nodes response_policy:all_succeeded", summary="Empty the slow log")
+@command(
+    "SLOWLOG|RESET",
+    kind="server",
+    arity=2,
+    flags="admin loading stale",
+    group="server",
+    since="2.2.12",
+    complexity="O(N) for N entries",
+    tips="request_policy:all_nodes response_policy:all_succeeded",
+    summary="Empty the slow log",
+)
 def slowlog_reset(call: Call) -> Reply:
     call.server.timekeeper.slowlog.clear()
     return OK

@@ -28,8 +28,16 @@ _CLIENT_BYTES: Final = 200 << 10
 _NO_ISSUE: Final = b"No problems with memory are found.\n"
 
 
-@command("MEMORY|STATS", kind="server", arity=2, group="server", since="4.0.0", complexity="O(1)", tips=_TIPS,
-         summary="Show what takes how much memory")
+@command(
+    "MEMORY|STATS",
+    kind="server",
+    arity=2,
+    group="server",
+    since="4.0.0",
+    complexity="O(1)",
+    tips=_TIPS,
+    summary="Show what takes how much memory",
+)
 def memory_stats(call: Call) -> Reply:
     server, memory = call.server, process_memory()
     used, keys = memory.used, sum(len(replica.cask) for replica in server.replicas)
@@ -92,8 +100,15 @@ def _databases(server: Server) -> dict[bytes, Reply]:
     return found
 
 
-@command("MEMORY|DOCTOR", kind="server", arity=2, group="server", since="4.0.0", tips=_TIPS,
-         summary="Look for problems with memory")
+@command(
+    "MEMORY|DOCTOR",
+    kind="server",
+    arity=2,
+    group="server",
+    since="4.0.0",
+    tips=_TIPS,
+    summary="Look for problems with memory",
+)
 def memory_doctor(call: Call) -> Reply:
     clients, memory = buffers(call.server, call.server.clients.values()), process_memory()
     found = []
@@ -116,27 +131,48 @@ def memory_doctor(call: Call) -> Reply:
 _ALLOCATOR_COMPLEXITY = "At worst a walk through all memory"
 
 
-@command("MEMORY|MALLOC-STATS", kind="server", arity=2, group="server", since="4.0.0", tips=_TIPS,
-         summary="Answer that the allocator has no figures", complexity=_ALLOCATOR_COMPLEXITY)
+@command(
+    "MEMORY|MALLOC-STATS",
+    kind="server",
+    arity=2,
+    group="server",
+    since="4.0.0",
+    tips=_TIPS,
+    summary="Answer that the allocator has no figures",
+    complexity=_ALLOCATOR_COMPLEXITY,
+)
 def memory_malloc_stats(call: Call) -> Reply:
     """As Redis answers without jemalloc."""
     return b"Stats not supported for the current allocator"
 
 
-@command("MEMORY|PURGE", kind="server", arity=2, group="server", since="4.0.0",
-         summary="Give free memory back to the system", tips="request_policy:all_shards response_policy:all_succeeded",
-         complexity=_ALLOCATOR_COMPLEXITY)
+@command(
+    "MEMORY|PURGE",
+    kind="server",
+    arity=2,
+    group="server",
+    since="4.0.0",
+    summary="Give free memory back to the system",
+    tips="request_policy:all_shards response_policy:all_succeeded",
+    complexity=_ALLOCATOR_COMPLEXITY,
+)
 def memory_purge(call: Call) -> Reply:
     return_free_memory()
     return OK
 
 
 declare_help(
-    "MEMORY", "4.0.0",
+    "MEMORY",
+    "4.0.0",
     ("DOCTOR", "Look for problems with memory."),
     ("MALLOC-STATS", "Answer that the allocator has no figures."),
     ("PURGE", "Give free memory back to the system."),
     ("STATS", "Show what takes how much memory."),
-    ("USAGE <key> [SAMPLES <count>]", ("Tell how many bytes <key> takes, in files too. Of a large collection\n"
-                                       "<count> parts are looked at, 5 if not given, 0 is all.")),
+    (
+        "USAGE <key> [SAMPLES <count>]",
+        (
+            "Tell how many bytes <key> takes, in files too. Of a large collection\n"
+            "<count> parts are looked at, 5 if not given, 0 is all."
+        ),
+    ),
 )

@@ -49,14 +49,41 @@ def _confirmed(call: Call, confirmations: list[bytes]) -> Reply | Later:
     return LATER
 
 
-@command("SUBSCRIBE", kind="server", arity=-2, flags=_FLAGS, group="pubsub", since="2.0.0",
-         summary="Subscribe to channels", complexity="O(N) for N channels", syntax="channel...")
-@command("PSUBSCRIBE", kind="server", arity=-2, flags=_FLAGS, group="pubsub", since="2.0.0",
-         summary="Subscribe to all channels that match patterns", complexity="O(N) for N patterns of the client",
-         syntax="(pattern: pattern)...")
-@command("SSUBSCRIBE", kind="server", arity=-2, flags=_FLAGS, keys=(1, -1, 1), key_specs=_SHARD_CHANNELS,
-         group="pubsub", since="7.0.0", summary="Subscribe to shard channels",
-         complexity="O(N) for N shard channels", syntax="shardchannel...")
+@command(
+    "SUBSCRIBE",
+    kind="server",
+    arity=-2,
+    flags=_FLAGS,
+    group="pubsub",
+    since="2.0.0",
+    summary="Subscribe to channels",
+    complexity="O(N) for N channels",
+    syntax="channel...",
+)
+@command(
+    "PSUBSCRIBE",
+    kind="server",
+    arity=-2,
+    flags=_FLAGS,
+    group="pubsub",
+    since="2.0.0",
+    summary="Subscribe to all channels that match patterns",
+    complexity="O(N) for N patterns of the client",
+    syntax="(pattern: pattern)...",
+)
+@command(
+    "SSUBSCRIBE",
+    kind="server",
+    arity=-2,
+    flags=_FLAGS,
+    keys=(1, -1, 1),
+    key_specs=_SHARD_CHANNELS,
+    group="pubsub",
+    since="7.0.0",
+    summary="Subscribe to shard channels",
+    complexity="O(N) for N shard channels",
+    syntax="shardchannel...",
+)
 def subscribe(call: Call) -> Reply | Later:
     kind = _KINDS[call.args[0].upper()]
     if kind == SHARD_CHANNEL:
@@ -68,14 +95,41 @@ def subscribe(call: Call) -> Reply | Later:
     return _confirmed(call, confirmations)
 
 
-@command("UNSUBSCRIBE", kind="server", arity=-1, flags=_FLAGS, group="pubsub", since="2.0.0",
-         summary="Unsubscribe from channels", complexity="O(N) for N subscribers", syntax="[channel...]")
-@command("PUNSUBSCRIBE", kind="server", arity=-1, flags=_FLAGS, group="pubsub", since="2.0.0",
-         summary="Unsubscribe from patterns", complexity="O(N+M) for N patterns of the client and M of all clients",
-         syntax="[pattern...]")
-@command("SUNSUBSCRIBE", kind="server", arity=-1, flags=_FLAGS, keys=(1, -1, 1), key_specs=_SHARD_CHANNELS,
-         group="pubsub", since="7.0.0", summary="Unsubscribe from shard channels", complexity="O(N) for N subscribers",
-         syntax="[shardchannel...]")
+@command(
+    "UNSUBSCRIBE",
+    kind="server",
+    arity=-1,
+    flags=_FLAGS,
+    group="pubsub",
+    since="2.0.0",
+    summary="Unsubscribe from channels",
+    complexity="O(N) for N subscribers",
+    syntax="[channel...]",
+)
+@command(
+    "PUNSUBSCRIBE",
+    kind="server",
+    arity=-1,
+    flags=_FLAGS,
+    group="pubsub",
+    since="2.0.0",
+    summary="Unsubscribe from patterns",
+    complexity="O(N+M) for N patterns of the client and M of all clients",
+    syntax="[pattern...]",
+)
+@command(
+    "SUNSUBSCRIBE",
+    kind="server",
+    arity=-1,
+    flags=_FLAGS,
+    keys=(1, -1, 1),
+    key_specs=_SHARD_CHANNELS,
+    group="pubsub",
+    since="7.0.0",
+    summary="Unsubscribe from shard channels",
+    complexity="O(N) for N subscribers",
+    syntax="[shardchannel...]",
+)
 def unsubscribe(call: Call) -> Reply | Later:
     kind, subscriptions = _KINDS[call.args[0].upper()], call.session.subscriptions
     names: Iterable[bytes | None] = call.args[1:]
@@ -109,13 +163,30 @@ def _own_messages(call: Call) -> bytes:
     return call.server.outbox.take(call.connection)
 
 
-@command("PUBLISH", kind="server", arity=3, flags="pubsub loading stale fast", group="pubsub", since="2.0.0",
-         summary="Send a message to the subscribers of a channel",
-         complexity="O(N+M) for N subscribers of the channel and M patterns of all clients", syntax="channel message")
-@command("SPUBLISH", kind="server", arity=3, flags="pubsub loading stale fast", keys=(1, 1, 1), access="not_key",
-         group="pubsub", since="7.0.0", summary="Send a message to the subscribers of a shard channel",
-         complexity="O(N) for N subscribers",
-         syntax="shardchannel message")
+@command(
+    "PUBLISH",
+    kind="server",
+    arity=3,
+    flags="pubsub loading stale fast",
+    group="pubsub",
+    since="2.0.0",
+    summary="Send a message to the subscribers of a channel",
+    complexity="O(N+M) for N subscribers of the channel and M patterns of all clients",
+    syntax="channel message",
+)
+@command(
+    "SPUBLISH",
+    kind="server",
+    arity=3,
+    flags="pubsub loading stale fast",
+    keys=(1, 1, 1),
+    access="not_key",
+    group="pubsub",
+    since="7.0.0",
+    summary="Send a message to the subscribers of a shard channel",
+    complexity="O(N) for N subscribers",
+    syntax="shardchannel message",
+)
 def publish(call: Call) -> Reply | Later:
     name, channel, message = call.args
     sharded = name.upper() == b"SPUBLISH"
@@ -136,8 +207,9 @@ def publish(call: Call) -> Reply | Later:
 # --- questions ---
 
 
-container("PUBSUB", group="pubsub", group_category=False, since="2.8.0",
-          summary="Look at channels and their subscribers")
+container(
+    "PUBSUB", group="pubsub", group_category=False, since="2.8.0", summary="Look at channels and their subscribers"
+)
 
 
 def _kind_asked_for(call: Call) -> int:
@@ -156,27 +228,67 @@ def _names(call: Call, kind: int, reply: Callable[[set[bytes]], Reply] = list) -
     return LATER
 
 
-@command("PUBSUB|CHANNELS", kind="server", arity=-2, flags=_ASKING, group="pubsub", since="2.8.0",
-         summary="List the channels that have subscribers", complexity="O(N) for N channels", syntax="[pattern]")
-@command("PUBSUB|SHARDCHANNELS", kind="server", arity=-2, flags=_ASKING, group="pubsub", since="7.0.0",
-         summary="List the shard channels that have subscribers", complexity="O(N) for N shard channels",
-         syntax="[pattern]")
+@command(
+    "PUBSUB|CHANNELS",
+    kind="server",
+    arity=-2,
+    flags=_ASKING,
+    group="pubsub",
+    since="2.8.0",
+    summary="List the channels that have subscribers",
+    complexity="O(N) for N channels",
+    syntax="[pattern]",
+)
+@command(
+    "PUBSUB|SHARDCHANNELS",
+    kind="server",
+    arity=-2,
+    flags=_ASKING,
+    group="pubsub",
+    since="7.0.0",
+    summary="List the shard channels that have subscribers",
+    complexity="O(N) for N shard channels",
+    syntax="[pattern]",
+)
 def pubsub_channels(call: Call) -> Reply | Later:
     return _names(call, _kind_asked_for(call))
 
 
-@command("PUBSUB|NUMPAT", kind="server", arity=2, flags=_ASKING, group="pubsub", since="2.8.0",
-         summary="Count the patterns that have subscribers")
+@command(
+    "PUBSUB|NUMPAT",
+    kind="server",
+    arity=2,
+    flags=_ASKING,
+    group="pubsub",
+    since="2.8.0",
+    summary="Count the patterns that have subscribers",
+)
 def pubsub_numpat(call: Call) -> Reply | Later:
     return _names(call, PATTERN, len)
 
 
-@command("PUBSUB|NUMSUB", kind="server", arity=-2, flags=_ASKING, group="pubsub", since="2.8.0",
-         summary="Count the subscribers of channels", complexity="O(N) for N channels",
-         syntax="[channel...]")
-@command("PUBSUB|SHARDNUMSUB", kind="server", arity=-2, flags=_ASKING, group="pubsub", since="7.0.0",
-         summary="Count the subscribers of shard channels", complexity="O(N) for N shard channels",
-         syntax="[shardchannel...]")
+@command(
+    "PUBSUB|NUMSUB",
+    kind="server",
+    arity=-2,
+    flags=_ASKING,
+    group="pubsub",
+    since="2.8.0",
+    summary="Count the subscribers of channels",
+    complexity="O(N) for N channels",
+    syntax="[channel...]",
+)
+@command(
+    "PUBSUB|SHARDNUMSUB",
+    kind="server",
+    arity=-2,
+    flags=_ASKING,
+    group="pubsub",
+    since="7.0.0",
+    summary="Count the subscribers of shard channels",
+    complexity="O(N) for N shard channels",
+    syntax="[shardchannel...]",
+)
 def pubsub_numsub(call: Call) -> Reply | Later:
     messaging, kind, names = call.server.messaging, _kind_asked_for(call), call.args[2:]
     here = messaging.counts(kind, names)
@@ -194,7 +306,8 @@ def _pairs(names: Sequence[bytes], counts: Iterable[int]) -> Reply:
 
 
 declare_help(
-    "PUBSUB", "6.2.0",
+    "PUBSUB",
+    "6.2.0",
     ("CHANNELS [<pattern>]", "List the channels that have subscribers, all or those that match."),
     ("NUMPAT", "Count the patterns that have subscribers."),
     ("NUMSUB [<channel> ...]", "Count the subscribers of each channel, without those of patterns."),

@@ -14,9 +14,17 @@ from respkv.server.events.tracking import Tracker
 _FLAGS = "loading stale noscript"
 
 
-@command("CLIENT|TRACKING", kind="server", arity=-3, flags=_FLAGS, group="connection", since="6.0.0",
-         summary="Switch client-side caching on or off", complexity="O(1) without prefixes",
-         syntax="(status: ON | OFF) [REDIRECT client-id:integer] [PREFIX prefix]... [BCAST] [OPTIN] [OPTOUT] [NOLOOP]")
+@command(
+    "CLIENT|TRACKING",
+    kind="server",
+    arity=-3,
+    flags=_FLAGS,
+    group="connection",
+    since="6.0.0",
+    summary="Switch client-side caching on or off",
+    complexity="O(1) without prefixes",
+    syntax="(status: ON | OFF) [REDIRECT client-id:integer] [PREFIX prefix]... [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
+)
 def client_tracking(call: Call) -> Reply | Later:
     """Turning it on is answered when this node hears of all changes, so that nothing is in doubt at once."""
     tracker, prefixes = _options(call)
@@ -100,8 +108,16 @@ def _check_overlap(prefix: bytes, others: Iterable[bytes], what: str) -> None:
             )
 
 
-@command("CLIENT|CACHING", kind="server", arity=3, flags=_FLAGS, group="connection", since="6.0.0",
-         summary="Choose whether the keys of the next command are tracked", syntax="(mode: YES | NO)")
+@command(
+    "CLIENT|CACHING",
+    kind="server",
+    arity=3,
+    flags=_FLAGS,
+    group="connection",
+    since="6.0.0",
+    summary="Choose whether the keys of the next command are tracked",
+    syntax="(mode: YES | NO)",
+)
 def client_caching(call: Call) -> Reply:
     tracker, word = call.session.tracker, call.args[2].upper()
     if tracker is None:
@@ -117,15 +133,29 @@ def client_caching(call: Call) -> Reply:
     return OK
 
 
-@command("CLIENT|GETREDIR", kind="server", arity=2, flags=_FLAGS, group="connection", since="6.0.0",
-         summary="Tell which client gets the invalidations for this one")
+@command(
+    "CLIENT|GETREDIR",
+    kind="server",
+    arity=2,
+    flags=_FLAGS,
+    group="connection",
+    since="6.0.0",
+    summary="Tell which client gets the invalidations for this one",
+)
 def client_getredir(call: Call) -> Reply:
     tracker = call.session.tracker
     return -1 if tracker is None else tracker.redirect
 
 
-@command("CLIENT|TRACKINGINFO", kind="server", arity=2, flags=_FLAGS, group="connection", since="6.2.0",
-         summary="Show how the keys of this connection are tracked")
+@command(
+    "CLIENT|TRACKINGINFO",
+    kind="server",
+    arity=2,
+    flags=_FLAGS,
+    group="connection",
+    since="6.2.0",
+    summary="Show how the keys of this connection are tracked",
+)
 def client_trackinginfo(call: Call) -> Reply:
     tracker = call.session.tracker
     if tracker is None:

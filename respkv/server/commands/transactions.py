@@ -28,8 +28,9 @@ WATCHED_MAX: Final = 16_384
 _FLAGS: Final = "noscript loading stale fast allow_busy"
 
 
-@command("MULTI", kind="server", arity=1, flags=_FLAGS, group="transactions", since="1.2.0",
-         summary="Begin a transaction")
+@command(
+    "MULTI", kind="server", arity=1, flags=_FLAGS, group="transactions", since="1.2.0", summary="Begin a transaction"
+)
 def multi(call: Call) -> Reply:
     if call.session.transaction is not None:
         raise errors.multi_nested()
@@ -38,8 +39,16 @@ def multi(call: Call) -> Reply:
     return OK
 
 
-@command("DISCARD", kind="server", arity=1, flags=_FLAGS, group="transactions", since="2.0.0",
-         summary="Forget the commands queued since MULTI", complexity="O(N) for N commands")
+@command(
+    "DISCARD",
+    kind="server",
+    arity=1,
+    flags=_FLAGS,
+    group="transactions",
+    since="2.0.0",
+    summary="Forget the commands queued since MULTI",
+    complexity="O(N) for N commands",
+)
 def discard(call: Call) -> Reply:
     if call.session.transaction is None:
         raise errors.discard_without_multi()
@@ -47,8 +56,16 @@ def discard(call: Call) -> Reply:
     return OK
 
 
-@command("EXEC", kind="server", arity=1, flags="noscript loading stale skip_slowlog", group="transactions",
-         since="1.2.0", summary="Run the commands queued since MULTI", complexity="That of the queued commands")
+@command(
+    "EXEC",
+    kind="server",
+    arity=1,
+    flags="noscript loading stale skip_slowlog",
+    group="transactions",
+    since="1.2.0",
+    summary="Run the commands queued since MULTI",
+    complexity="That of the queued commands",
+)
 def exec_(call: Call) -> Reply | Later:
     queue, watched = call.session.transaction, call.session.watched
     if queue is None:
@@ -90,9 +107,19 @@ def _burst(call: Call) -> Burst:
     return cast("Burst", call.burst)
 
 
-@command("WATCH", kind="server", arity=-2, flags=_FLAGS, keys=(1, -1, 1), access="RO", group="transactions",
-         since="2.2.0", complexity="O(1) a key",
-         summary="Let EXEC run only if keys stay as they are", syntax="key...")
+@command(
+    "WATCH",
+    kind="server",
+    arity=-2,
+    flags=_FLAGS,
+    keys=(1, -1, 1),
+    access="RO",
+    group="transactions",
+    since="2.2.0",
+    complexity="O(1) a key",
+    summary="Let EXEC run only if keys stay as they are",
+    syntax="key...",
+)
 def watch(call: Call) -> Reply | Later:
     session = call.session
     if session.transaction is not None:
@@ -147,8 +174,15 @@ class Watching(Steps):
         return OK
 
 
-@command("UNWATCH", kind="server", arity=1, flags=_FLAGS, group="transactions", since="2.2.0",
-         summary="Forget the watched keys")
+@command(
+    "UNWATCH",
+    kind="server",
+    arity=1,
+    flags=_FLAGS,
+    group="transactions",
+    since="2.2.0",
+    summary="Forget the watched keys",
+)
 def unwatch(call: Call) -> Reply:
     call.session.watched = {}
     return OK

@@ -23,18 +23,36 @@ from respkv.server.session.bursts import Awaited
 _FOREVER = float("inf")
 
 
-@command("WAIT", kind="server", arity=3, flags="noscript", group="generic", group_category=False, since="3.0.0",
-         categories="connection", tips="request_policy:all_shards response_policy:agg_min",
-         summary="Wait until replicas have what this connection has written",
-         syntax="numreplicas:integer timeout:integer")
+@command(
+    "WAIT",
+    kind="server",
+    arity=3,
+    flags="noscript",
+    group="generic",
+    group_category=False,
+    since="3.0.0",
+    categories="connection",
+    tips="request_policy:all_shards response_policy:agg_min",
+    summary="Wait until replicas have what this connection has written",
+    syntax="numreplicas:integer timeout:integer",
+)
 def wait(call: Call) -> Later:
     return _start(call, integer(call.args[1]), call.args[2], lambda count: count)
 
 
-@command("WAITAOF", kind="server", arity=4, flags="noscript", group="generic", group_category=False, since="7.2.0",
-         categories="connection", tips="request_policy:all_shards response_policy:agg_min",
-         summary="Wait until leaders and replicas have on their disks what this connection has written",
-         syntax="numlocal:integer numreplicas:integer timeout:integer")
+@command(
+    "WAITAOF",
+    kind="server",
+    arity=4,
+    flags="noscript",
+    group="generic",
+    group_category=False,
+    since="7.2.0",
+    categories="connection",
+    tips="request_policy:all_shards response_policy:agg_min",
+    summary="Wait until leaders and replicas have on their disks what this connection has written",
+    syntax="numlocal:integer numreplicas:integer timeout:integer",
+)
 def waitaof(call: Call) -> Later:
     """With `appendfsync always`, as a replica that has a write has it on its disk then."""
     integer_between(call.args[1], 0, 1)

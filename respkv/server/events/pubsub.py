@@ -34,9 +34,7 @@ class Messaging:
         """Whether there is no other node to tell or to ask."""
         return not self._peer_messages.peers
 
-    def publish_elsewhere(
-        self, channel: bytes, message: bytes, *, sharded: bool, done: Callable[[int], None]
-    ) -> None:
+    def publish_elsewhere(self, channel: bytes, message: bytes, *, sharded: bool, done: Callable[[int], None]) -> None:
         """Delivers to the clients of all other nodes; `done` is told to how many."""
         self._peer_messages.ask(
             PUBLISH, (sharded, channel, message), lambda answers: done(sum(sum(numbers) for numbers, _ in answers))

@@ -176,9 +176,7 @@ class Tracking:
             if self._lengths:
                 self._broadcast(key, mark)
 
-    def _tell_holders(
-        self, table: OrderedDict[bytes, set[int]], key: bytes, holders: set[int], mark: bytes
-    ) -> None:
+    def _tell_holders(self, table: OrderedDict[bytes, set[int]], key: bytes, holders: set[int], mark: bytes) -> None:
         self.items -= len(holders)
         for client in sorted(holders):
             tracker = self.trackers.get(client)

@@ -66,6 +66,4 @@ def named(names: Renamed, name: bytes) -> Spec | None:
 def callable_specs(names: Renamed) -> list[Spec]:
     """As `all_specs`, without those that have no name any more."""
     called = set(names.values())
-    return [
-        spec for spec in all_specs() if spec.name.encode() not in names or spec.name.upper().encode() in called
-    ]
+    return [spec for spec in all_specs() if spec.name.encode() not in names or spec.name.upper().encode() in called]

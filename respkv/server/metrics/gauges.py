@@ -32,15 +32,24 @@ def node_metrics(server: Server, fsync_seconds: Histogram) -> Metrics:
 
 _SHARD: tuple[tuple[str, str, Callable[[Replica], int]], ...] = (
     ("shard_is_leader", "1 if this replica leads its shard.", lambda replica: int(replica.group.leader)),
-    ("shard_is_learner", "1 if this replica has no vote: it repairs itself, or has not met the other nodes.",
-     lambda replica: int(not replica.group.votes)),
-    ("shard_repairs", "How often this replica began anew since the start, because its files were damaged.",
-     lambda replica: replica.repairs),
+    (
+        "shard_is_learner",
+        "1 if this replica has no vote: it repairs itself, or has not met the other nodes.",
+        lambda replica: int(not replica.group.votes),
+    ),
+    (
+        "shard_repairs",
+        "How often this replica began anew since the start, because its files were damaged.",
+        lambda replica: replica.repairs,
+    ),
     ("shard_term", "Raft term.", lambda replica: replica.group.term),
     ("shard_commit_index", "Newest index known to be committed.", lambda replica: replica.group.commit),
     ("shard_applied_index", "Newest index applied here.", lambda replica: replica.group.applied),
-    ("shard_lag_entries", "On a leader: entries the slowest follower lacks.",
-     lambda replica: max(replica.group.lag().values(), default=0)),
+    (
+        "shard_lag_entries",
+        "On a leader: entries the slowest follower lacks.",
+        lambda replica: max(replica.group.lag().values(), default=0),
+    ),
     ("shard_keys", "Keys, expired ones that are not removed yet included.", lambda replica: len(replica.cask)),
     ("shard_bytes", "Size of the data files.", lambda replica: replica.cask.file_bytes),
     ("shard_pending_bytes", "Writes of clients without an outcome.", lambda replica: replica.proposer.pending_bytes),

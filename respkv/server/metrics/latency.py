@@ -122,9 +122,7 @@ def _diagnosis(number: int, name: str, event: Event) -> str:
     )
 
 
-_DISABLED: Final = (
-    "The latency monitor is off. CONFIG SET latency-monitor-threshold <milliseconds> switches it on.\n"
-)
+_DISABLED: Final = "The latency monitor is off. CONFIG SET latency-monitor-threshold <milliseconds> switches it on.\n"
 _NOTHING: Final = "No latency spikes are noted.\n"
 _OBSERVED: Final = "This is what kept the node from serving:"
 _ADVICE: Final = {
