@@ -178,7 +178,7 @@ def _history(
     """Entries that the consumer was given and has not acknowledged; null in the place of deleted ones."""
     if start is None:
         return []
-    own = (each for each in stream.pending(group, start) if each.consumer == consumer)
+    own = (each for each in stream.pending(group, start) if each.owner == consumer)
     replies: list[Reply] = []
     for pending in list(islice(own, limit) if limit else own):
         entry = stream.entry(pending.id)
@@ -243,7 +243,7 @@ def xpending(db: Db, args: list[bytes], ctx: Context) -> Reply:
     found = (
         [shown(each.id), each.consumer, -1 if each.is_free else max(0, now_ms - each.delivered_ms), each.deliveries]
         for each in stream.pending(group, start, end)
-        if wanted in {None, each.consumer} and now_ms - each.delivered_ms >= idle_ms
+        if wanted in {None, each.owner} and now_ms - each.delivered_ms >= idle_ms
     )
     return list(islice(found, count))
 

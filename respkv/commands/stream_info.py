@@ -111,7 +111,7 @@ def _full_group(stream: StreamValue, group: Group, count: int | None) -> Reply:
 
 
 def _full_consumer(consumer: Consumer, pending: list[Pending], count: int | None) -> Reply:
-    own = [each for each in pending if each.consumer == consumer.name]
+    own = [each for each in pending if each.owner == consumer.name]
     return {
         b"name": consumer.name,
         b"seen-time": consumer.seen_ms,
@@ -166,7 +166,7 @@ def xinfo_consumers(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group = stream.group(args[3])
     if group is None:
         raise no_such_group(args[2], args[3])
-    counts = Counter(each.consumer for each in stream.pending(group))
+    counts = Counter(each.owner for each in stream.pending(group))
     now_ms = db.now_ms - db.ahead_ms
     return [
         {

@@ -25,6 +25,8 @@ from respkv.reply import OK, Reply
 
 _FREQUENCY_MAX = 255
 SWAPPED_MAX = 10_000
+RESTORED_ITEMS_MAX = 12_000_000
+"""Limits the elements that a compressed payload may expand to. A larger payload may have one element per byte."""
 
 
 def _rename(db: Db, args: list[bytes], *, only_new: bool) -> bool:
@@ -217,6 +219,22 @@ def _restore_options(args: list[bytes]) -> _Options:
     return options
 
 
+def _load(payload: bytes, value_bytes_max: int) -> rdb.Value:
+    """Decodes the payload of RESTORE. Raises RespError."""
+    items_max = max(RESTORED_ITEMS_MAX, len(payload))
+    try:
+        return rdb.load(payload, value_bytes_max, items_max)
+    except rdb.BadChecksum:
+        raise errors.generic("DUMP payload version or checksum are wrong") from None
+    except rdb.TooLarge:
+        raise errors.generic(
+            f"Bad data format: the payload expands to more than {value_bytes_max} bytes or {items_max} elements; "
+            "write the value with several commands"
+        ) from None
+    except rdb.BadFormat:
+        raise errors.generic("Bad data format") from None
+
+
 _RESTORE_SYNTAX = (
     "key ttl:integer serialized-value [REPLACE@3.0.0] [ABSTTL@5.0.0] [IDLETIME seconds:integer@5.0.0] "
     "[FREQ frequency:integer@5.0.0]"
@@ -251,12 +269,7 @@ def restore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     ttl_ms = integer(args[2])
     if ttl_ms < 0:
         raise errors.generic("Invalid TTL value, must be >= 0")
-    try:
-        value = rdb.load(payload, ctx.value_bytes_max)
-    except rdb.BadChecksum:
-        raise errors.generic("DUMP payload version or checksum are wrong") from None
-    except rdb.BadFormat:
-        raise errors.generic("Bad data format") from None
+    value = _load(payload, ctx.value_bytes_max)
     if ttl_ms:
         ttl_ms = wrap64(ttl_ms + (db.ahead_ms if options.absolute else db.now_ms))
     if ttl_ms and ttl_ms <= db.now_ms:

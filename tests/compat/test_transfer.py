@@ -74,6 +74,18 @@ def test_collections_go_both_ways(cluster: TestCluster, theirs: redis.Redis, cou
             assert content(theirs.dump(key)) == content(before) == content(ours.dump(key)), key
 
 
+def test_empty_names_go_both_ways(cluster: TestCluster, theirs: redis.Redis) -> None:
+    with cluster.nodes[0].client() as ours:
+        for source, target in ((ours, theirs), (theirs, ours)):
+            source.delete("")
+            source.xadd("", {"": ""}, id="1-1")
+            source.xgroup_create("", "", id="0")
+            source.xreadgroup("", "", {"": ">"})
+            target.restore("", 0, source.dump(""), replace=True)
+            assert target.xpending("", "")["consumers"] == [{"name": b"", "pending": 1}]
+            assert target.xrange("") == [(b"1-1", {b"": b""})]
+
+
 @pytest.mark.parametrize("form", [form for form in FORMS if form.code < 20], ids=str)
 def test_redis_reads_each_form_as_we_do(theirs: redis.Redis, form: Form) -> None:
     theirs.restore("key", 0, payload(form.code, form.body))

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import random
 from base64 import b64decode
+from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from respkv.keyspace.rdb import BadChecksum, BadFormat, Value, crc64, dump, load, streams
+from respkv.keyspace.collections.streams import CONSUMER, GROUP, PENDING
+from respkv.keyspace.rdb import BadChecksum, BadFormat, TooLarge, Value, crc64, dump, load, packed, streams
 from respkv.keyspace.rdb.strings import Reader, encode_length, encode_string
 from respkv.keyspace.rdb.values import skip_value
-from respkv.keyspace.values import HASH, LIST, SET, SORTED_SET, STRING
+from respkv.keyspace.values import HASH, LIST, SET, SORTED_SET, STREAM, STRING
 from tests.unit.packed import FORMS, Form, intset, listpack, payload, plain, ziplist, zipmap
 
 LIMIT = 1 << 20
@@ -253,3 +255,66 @@ def test_what_groups_have_read_is_worked_out_where_it_was_not_kept() -> None:
         body += [encode_string(bytes((name,))), streams._pair(last_id), encode_length(0), encode_length(0)]
     _, _, rows = load(payload(15, b"".join(body), 9), 1 << 20).content
     assert [row[2] for _, row in rows] == [0, 0, 1, None, 2]
+
+
+@pytest.mark.parametrize(
+    ("entry_bytes", "of_redis_7", "of_redis_8"),
+    [
+        (127, "7f", "7f"),
+        (128, "0180", "0180"),
+        (16382, "7ffe", "7ffe"),
+        (16383, "00ffff", "7fff"),
+        (16384, "018080", "018080"),
+        (2097150, "7ffffe", "7ffffe"),
+        (2097151, "00ffffff", "7fffff"),
+        (2097152, "01808080", "01808080"),
+    ],
+)
+def test_both_encodings_of_a_listpack_back_length_are_read(entry_bytes: int, of_redis_7: str, of_redis_8: str) -> None:
+    item = b"x" * (entry_bytes - (2 if entry_bytes < 4096 else 5))
+    for padded, back_length in ((True, of_redis_7), (False, of_redis_8)):
+        data = packed.pack_listpack([item, b"0"], padded=padded)
+        assert data.endswith(b"x" + bytes.fromhex(back_length) + b"\x00\x01\xff")
+        assert packed.listpack(data) == [item, b"0"]
+
+
+GROUP_1 = (1).to_bytes(4, "big")
+
+
+def stream_of(fields: list[bytes], count: int, consumer: bytes, released: int = 0) -> list[Any]:
+    """A stream with a group named "", in which all entries are pending. XNACK has released the first `released`."""
+    ids = [number.to_bytes(16, "big") for number in range(1, count + 1)]
+    rows = [(GROUP, [1, ids[-1], count]), (CONSUMER + GROUP_1 + consumer, [LATER, LATER])]
+    rows += [(PENDING + GROUP_1 + each, [b"", 0, 1]) for each in ids[:released]]
+    rows += [(PENDING + GROUP_1 + each, [consumer, LATER, 1]) for each in ids[released:]]
+    return [[ids[-1], bytes(16), count, 1], [(each, fields) for each in ids], rows]
+
+
+@pytest.mark.parametrize(("released", "code"), [(0, streams.CODE), (1, streams.CODE_WITH_RELEASED)])
+def test_a_consumer_with_an_empty_name_owns_its_entries(released: int, code: int) -> None:
+    content = stream_of([b"", b""], 3, b"", released)
+    written = dump(STREAM, content)
+    assert written[0] == code
+    assert load(written, LIMIT).content == content
+
+
+def test_a_consumer_that_was_never_active_stays_so() -> None:
+    content = stream_of([b"f", b"v"], 1, b"c", released=1)
+    content[2][1][1][1] = 0
+    written = dump(STREAM, content)
+    assert b"\x01c" + BASE + NEVER in written
+    assert load(written, LIMIT).content == content
+
+
+@pytest.mark.parametrize(
+    ("field", "consumer"), [(b"f" * 50_000, b"c"), (b"f", b"c" * 50_000)], ids=["field", "consumer"]
+)
+def test_names_that_a_stream_repeats_count_towards_the_limit(field: bytes, consumer: bytes) -> None:
+    with pytest.raises(TooLarge):
+        load(dump(STREAM, stream_of([field, b"v"], 100, consumer)), LIMIT)
+
+
+@pytest.mark.parametrize("form", [form for form in FORMS if form.code > 3], ids=str)
+def test_packed_elements_count_towards_the_limit(form: Form) -> None:
+    with pytest.raises(TooLarge):
+        load(payload(form.code, form.body), LIMIT, items_max=len(form.content) - 2)

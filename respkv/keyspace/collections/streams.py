@@ -63,6 +63,11 @@ class Pending(NamedTuple):
     def is_free(self) -> bool:
         return not self.consumer and not self.delivered_ms
 
+    @property
+    def owner(self) -> bytes | None:
+        """The consumer's name, which may be empty, or None for an entry that XNACK has released."""
+        return None if self.is_free else self.consumer
+
 
 def _number(group: Group) -> bytes:
     return group.number.to_bytes(4, "big")
@@ -271,7 +276,7 @@ class StreamValue(Collection):
 
     def delete_consumer(self, group: Group, name: bytes) -> int:
         """Its pending entries go as well: how many those were."""
-        pending = [each.id for each in self.pending(group) if each.consumer == name]
+        pending = [each.id for each in self.pending(group) if each.owner == name]
         for entry_id in pending:
             self.acknowledge(group, entry_id)
         self._remove(_GROUPS, CONSUMER + _number(group) + name)

@@ -20,11 +20,11 @@ from typing import Any, Final
 from crcmod import mkCrcFun
 
 from respkv.keyspace.rdb.streams import CODE_WITH_RELEASED
-from respkv.keyspace.rdb.strings import BadFormat, Reader, encode_string
+from respkv.keyspace.rdb.strings import UNLIMITED, BadFormat, Reader, TooLarge, encode_string
 from respkv.keyspace.rdb.values import EXPIRING_HASH, Value, decode_value, encode_value
 
-__all__ = ["OVERHEAD_BYTES", "VERSION", "BadChecksum", "BadFormat", "Value", "crc64", "dump", "dump_libraries", "load",
-           "load_libraries", "version_of", "with_footer"]  # fmt: skip
+__all__ = ["OVERHEAD_BYTES", "VERSION", "BadChecksum", "BadFormat", "TooLarge", "Value", "crc64", "dump",
+           "dump_libraries", "load", "load_libraries", "version_of", "with_footer"]  # fmt: skip
 
 VERSION: Final = 10
 _VERSIONS_OF_CODES: Final = {EXPIRING_HASH: 12, CODE_WITH_RELEASED: 14}
@@ -58,7 +58,7 @@ def version_of(payload: bytes) -> int:
     return int(_FOOTER.unpack_from(payload, len(payload) - _FOOTER.size)[0])
 
 
-def _without_footer(payload: bytes, value_bytes_max: int) -> Reader:
+def _without_footer(payload: bytes, value_bytes_max: int, items_max: int = UNLIMITED) -> Reader:
     """Raises BadChecksum."""
     end = len(payload) - _FOOTER.size
     if end < 0:
@@ -66,7 +66,7 @@ def _without_footer(payload: bytes, value_bytes_max: int) -> Reader:
     version, checksum = _FOOTER.unpack_from(payload, end)
     if version not in _VERSIONS or crc64(memoryview(payload)[:-8]) != checksum:
         raise BadChecksum
-    return Reader(payload, 0, end, version=version, room_bytes=value_bytes_max)
+    return Reader(payload, 0, end, version=version, room_bytes=value_bytes_max, room_items=items_max)
 
 
 def dump_libraries(codes: Iterable[bytes]) -> bytes:
@@ -84,14 +84,15 @@ def load_libraries(payload: bytes, value_bytes_max: int) -> list[bytes]:
     return codes
 
 
-def load(payload: bytes, value_bytes_max: int) -> Value:
+def load(payload: bytes, value_bytes_max: int, items_max: int = UNLIMITED) -> Value:
     """The inverse of `dump`.
 
     Raises:
         BadChecksum
-        BadFormat: also for an empty collection, and for more than `value_bytes_max` bytes.
+        BadFormat: also for an empty collection.
+        TooLarge: a kind of BadFormat, for more than `value_bytes_max` bytes or `items_max` packed elements.
     """
-    source = _without_footer(payload, value_bytes_max)
+    source = _without_footer(payload, value_bytes_max, items_max)
     value = decode_value(source.take(1)[0], source)
     if not value.content and type(value.content) is not bytes:
         raise BadFormat

@@ -8,7 +8,12 @@
 | zipmap   | 2.0   | u8 pairs                                      | length, field, length, u8 unused bytes, value  |
 
 All but the intset end with 0xFF. Integers are little endian where nothing else is said. 65,535 entries, or 254 pairs,
-stand for any number from there on. Every function raises `BadFormat` for what Redis would refuse.
+stand for any number from there on. Every function raises `BadFormat` for what Redis would refuse, and
+every parser raises `TooLarge` as soon as it finds more than `items_max` elements.
+
+Each listpack entry ends with its own length, the back-length. For entries of exactly 2^14 - 1, 2^21 - 1 and 2^28 - 1
+bytes there are two encodings: Redis 7.0 pads the back-length with a leading zero byte, and Redis 8.8 and Valkey 9.1 do
+not. Each of these servers accepts only its own encoding. We read both.
 """
 
 from __future__ import annotations
@@ -18,7 +23,7 @@ from itertools import pairwise
 from struct import Struct, iter_unpack
 from typing import Final
 
-from respkv.keyspace.rdb.strings import BadFormat
+from respkv.keyspace.rdb.strings import UNLIMITED, BadFormat, TooLarge
 
 _END: Final = 0xFF
 _MANY: Final = 0xFFFF
@@ -29,7 +34,7 @@ _INTSET_CODES: Final = {2: "<h", 4: "<i", 8: "<q"}
 _LISTPACK_INTEGERS: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}  # code to bytes
 _ZIPLIST_INTEGERS: Final = {0xC0: 2, 0xD0: 4, 0xE0: 8, 0xF0: 3, 0xFE: 1}
 _LONG_ENTRY: Final = 254  # a ziplist has the length of such an entry behind this byte
-_BACK_LIMITS: Final = (128, 16383, 2097151, 268435455)  # from each on, its length takes a listpack one byte more
+_PADDED_LENGTHS: Final = frozenset((1 << bits) - 1 for bits in (14, 21, 28))
 _ZIPMAP_MANY: Final = 254
 _ZIPMAP_LONG: Final = 254
 
@@ -38,7 +43,7 @@ def _integer(data: bytes, start: int, end: int) -> bytes:
     return b"%d" % int.from_bytes(data[start:end], "little", signed=True)
 
 
-def listpack(data: bytes) -> list[bytes]:
+def listpack(data: bytes, items_max: int = UNLIMITED) -> list[bytes]:
     last = len(data) - 1
     if last < _LISTPACK.size or data[last] != _END:
         raise BadFormat
@@ -67,31 +72,34 @@ def listpack(data: bytes) -> list[bytes]:
             item = _integer(data, at + 1, end)
         else:
             raise BadFormat
-        back = _back_length(end - at)
+        back = _back_length(end - at, padded=end < last and data[end] == 0)
         at = end + len(back)
         if at > last or data[end:at] != back:
             raise BadFormat
         found.append(item)
+        if len(found) > items_max:
+            raise TooLarge
     if size != len(data) or count not in (len(found), _MANY):
         raise BadFormat
     return found
 
 
-def _back_length(length: int) -> bytes:
-    """The length of an entry as it stands behind it, to be read from its end: 7 bits a byte."""
-    if length < _BACK_LIMITS[0]:
+def _back_length(length: int, *, padded: bool) -> bytes:
+    """Encodes the length of an entry so that it can be read from right to left, 7 bits per byte."""
+    if length < 0x80:
         return bytes((length,))
-    more = sum(length >= limit for limit in _BACK_LIMITS)
+    more = (length.bit_length() - 1) // 7 + (padded and length in _PADDED_LENGTHS)
     return bytes((length >> 7 * more, *(length >> 7 * each & 0x7F | 0x80 for each in range(more - 1, -1, -1))))
 
 
-def pack_listpack(items: Sequence[bytes]) -> bytes:
-    entries = b"".join(map(_listpack_entry, items))
+def pack_listpack(items: Sequence[bytes], *, padded: bool = True) -> bytes:
+    """Builds a listpack. `padded` selects the back-lengths of Redis 7.0 rather than those of Redis 8.8."""
+    entries = b"".join([_listpack_entry(item, padded) for item in items])
     size = _LISTPACK.size + len(entries) + 1
     return _LISTPACK.pack(size, min(len(items), _MANY)) + entries + bytes((_END,))
 
 
-def _listpack_entry(item: bytes) -> bytes:
+def _listpack_entry(item: bytes, padded: bool) -> bytes:
     number, length = _number(item), len(item)
     if number is not None and 0 <= number < 0x80:
         entry = bytes((number,))
@@ -107,7 +115,7 @@ def _listpack_entry(item: bytes) -> bytes:
         entry = (0xE000 | length).to_bytes(2, "big") + item
     else:
         entry = b"\xf0" + length.to_bytes(4, "little") + item
-    return entry + _back_length(len(entry))
+    return entry + _back_length(len(entry), padded=padded)
 
 
 def _number(item: bytes) -> int | None:
@@ -118,7 +126,7 @@ def _number(item: bytes) -> int | None:
     return number if b"%d" % number == item and -1 << 63 <= number < 1 << 63 else None
 
 
-def ziplist(data: bytes) -> list[bytes]:
+def ziplist(data: bytes, items_max: int = UNLIMITED) -> list[bytes]:
     last = len(data) - 1
     if last < _ZIPLIST.size or data[last] != _END:
         raise BadFormat
@@ -154,24 +162,28 @@ def ziplist(data: bytes) -> list[bytes]:
             raise BadFormat
         at = end
         found.append(item)
+        if len(found) > items_max:
+            raise TooLarge
     if size != len(data) or (found and tail != before) or tail > last or count not in (len(found), _MANY):
         raise BadFormat
     return found
 
 
-def intset(data: bytes) -> list[bytes]:
+def intset(data: bytes, items_max: int = UNLIMITED) -> list[bytes]:
     if len(data) < _INTSET.size:
         raise BadFormat
     size, count = _INTSET.unpack_from(data)
     if size not in _INTSET_CODES or len(data) != _INTSET.size + size * count:
         raise BadFormat
+    if count > items_max:
+        raise TooLarge
     numbers = [number for (number,) in iter_unpack(_INTSET_CODES[size], data[_INTSET.size :])]
     if any(after <= before for before, after in pairwise(numbers)):
         raise BadFormat
     return [b"%d" % number for number in numbers]
 
 
-def zipmap(data: bytes) -> list[bytes]:
+def zipmap(data: bytes, items_max: int = UNLIMITED) -> list[bytes]:
     """Fields and values in turn."""
     last = len(data) - 1
     if last < 1 or data[last] != _END:
@@ -192,6 +204,8 @@ def zipmap(data: bytes) -> list[bytes]:
             at += length + gap
             if at > last:
                 raise BadFormat
+        if len(found) > items_max:
+            raise TooLarge
     if data[0] not in (len(found) // 2, _ZIPMAP_MANY):
         raise BadFormat
     return found

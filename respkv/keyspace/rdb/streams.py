@@ -19,12 +19,13 @@ values (their count before them) or values alone, and how many items these were.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from itertools import islice
 from typing import Any, Final
 
 from respkv.keyspace.collections.rows import ID_MIN
-from respkv.keyspace.collections.streams import CONSUMER, GROUP, PENDING
+from respkv.keyspace.collections.streams import CONSUMER, GROUP, PENDING, Pending
 from respkv.keyspace.rdb.packed import listpack, pack_listpack
 from respkv.keyspace.rdb.strings import BadFormat, Reader, encode_length, encode_string
 
@@ -38,6 +39,7 @@ _DELETED, _SAME_FIELDS = 1, 2
 _NODE_ENTRIES: Final = 100
 _NO_PRODUCERS: Final = encode_length(100) * 2 + bytes(3)  # for how many seconds and entries they would be known
 _UNKNOWN: Final = (1 << 64) - 1
+_COUNT_MAX: Final = (1 << 63) - 1
 _Rows = Sequence[Sequence[Any]]
 
 
@@ -45,35 +47,45 @@ _Rows = Sequence[Sequence[Any]]
 
 
 def encode_stream(content: Sequence[Any]) -> tuple[int, bytes]:
-    """The code, and the stream. `content`: of `StreamValue.content`."""
+    """Returns the type code and the encoded stream. `content` comes from `StreamValue.content`."""
     (last_id, deleted_id, added, _), entries, rows = content
-    has_released = any(key[:1] == PENDING and not row[0] for key, row in rows)
+    members: defaultdict[bytes, list[tuple[bytes, Any]]] = defaultdict(list)  # by kind of row and group number
+    for key, row in rows:
+        if key[:1] != GROUP:
+            members[key[:5]].append((key[5:], row))
+    has_released = any(key[:1] == PENDING and Pending(key[5:], *row).is_free for key, row in rows)
     nodes = [entries[start : start + _NODE_ENTRIES] for start in range(0, len(entries), _NODE_ENTRIES)]
-    parts = [encode_length(len(nodes)), *map(_node, nodes)]
+    parts = [encode_length(len(nodes)), *(_node(node, padded=not has_released) for node in nodes)]
     first_id = entries[0][0] if entries else ID_MIN
     parts += [encode_length(len(entries)), _pair(last_id), _pair(first_id), _pair(deleted_id), encode_length(added)]
     groups = [(key[1:], row) for key, row in rows if key[:1] == GROUP]
     parts.append(encode_length(len(groups)))
     for name, (number, group_last_id, read) in groups:
         prefix = number.to_bytes(4, "big")
-        pending = [(key[5:], row) for key, row in rows if key[:5] == PENDING + prefix]
-        consumers = [(key[5:], row) for key, row in rows if key[:5] == CONSUMER + prefix]
+        pending = [Pending(entry_id, *row) for entry_id, row in members[PENDING + prefix]]
         parts += [encode_string(name), _pair(group_last_id), encode_length(_UNKNOWN if read is None else read)]
-        parts.append(encode_length(len(pending)))
-        parts += [entry_id + _time(given_ms) + encode_length(times) for entry_id, (_, given_ms, times) in pending]
-        parts.append(encode_length(len(consumers)))
-        for consumer, (seen_ms, active_ms) in consumers:
-            own = [entry_id for entry_id, row in pending if row[0] == consumer]
-            parts += [encode_string(consumer), _time(seen_ms)]
-            if has_released:
-                parts.append(_time(active_ms))
-            parts += [encode_length(len(own)), *own]
-        if has_released:
-            own = [entry_id for entry_id, row in pending if not row[0]]
-            parts += [encode_length(len(own)), *own]
+        parts += _encode_members(pending, members[CONSUMER + prefix], has_released=has_released)
     if has_released:
         return CODE_WITH_RELEASED, b"".join((*parts, _NO_PRODUCERS))
     return CODE, b"".join(parts)
+
+
+def _encode_members(pending: list[Pending], consumers: _Rows, *, has_released: bool) -> list[bytes]:
+    """Encodes the pending entries and the consumers of one group."""
+    parts = [encode_length(len(pending))]
+    owned: defaultdict[bytes | None, list[bytes]] = defaultdict(list)
+    for each in pending:
+        parts.append(each.id + _time(each.delivered_ms) + encode_length(each.deliveries))
+        owned[each.owner].append(each.id)
+    parts.append(encode_length(len(consumers)))
+    for consumer, (seen_ms, active_ms) in consumers:
+        parts += [encode_string(consumer), _time(seen_ms)]
+        if has_released:
+            parts.append(_time(active_ms or _UNKNOWN))
+        parts += [encode_length(len(owned[consumer])), *owned[consumer]]
+    if has_released:
+        parts += [encode_length(len(owned[None])), *owned[None]]
+    return parts
 
 
 def _pair(entry_id: bytes) -> bytes:
@@ -84,7 +96,7 @@ def _time(ms: int) -> bytes:
     return ms.to_bytes(8, "little")
 
 
-def _node(entries: _Rows) -> bytes:
+def _node(entries: _Rows, *, padded: bool = True) -> bytes:
     """The first id, and the listpack."""
     first_id, names = entries[0][0], entries[0][1][::2]
     ms, sequence = _halves(first_id)
@@ -95,7 +107,7 @@ def _node(entries: _Rows) -> bytes:
         body = fields[1::2] if is_same else [len(fields) // 2, *fields]
         head = _SAME_FIELDS * is_same, _signed(entry_ms - ms), _signed(entry_sequence - sequence)
         items += [*head, *body, len(head) + len(body)]
-    packed = pack_listpack([b"%d" % item if isinstance(item, int) else item for item in items])
+    packed = pack_listpack([b"%d" % item if isinstance(item, int) else item for item in items], padded=padded)
     return encode_string(first_id) + encode_string(packed)
 
 
@@ -118,7 +130,7 @@ def decode_stream(source: Reader, version: int) -> list[Any]:
     deleted_id, added = ID_MIN, count
     if version > 1:
         source.length(), source.length()  # the first id
-        deleted_id, added = _id(source), source.length()
+        deleted_id, added = _id(source), _count(source.length())
     ids = [entry_id for entry_id, _ in entries]
     if count != len(entries) or any(map(bytes.__ge__, ids, islice(ids, 1, None))) or ids[-1:] > [last_id]:
         raise BadFormat
@@ -153,6 +165,16 @@ def _id(source: Reader) -> bytes:
     return source.length().to_bytes(8, "big") + source.length().to_bytes(8, "big")
 
 
+def _read_time(source: Reader) -> int:
+    """Reads a Unix time in milliseconds. Redis writes -1 for "never", which is stored as 0."""
+    return max(0, int.from_bytes(source.take(8), "little", signed=True))
+
+
+def _count(number: int) -> int:
+    """Caps a counter so that it fits the signed 64-bit integer of a reply."""
+    return min(number, _COUNT_MAX)
+
+
 def _read_up_to(entry_id: bytes, ids: list[bytes], last_id: bytes) -> int | None:
     """How many entries a group has read, where that was not kept: it is known up to the first one, and at the end."""
     if not ids or entry_id == last_id:
@@ -168,22 +190,26 @@ def _group(source: Reader, number: int, version: int) -> list[tuple[bytes, list[
     given = {}
     for _ in range(source.length()):
         entry_id = source.take(16)
-        given[entry_id] = int.from_bytes(source.take(8), "little"), source.length()
-    rows = [(GROUP + name, [number, last_id, None if read == _UNKNOWN else read])]
+        given[entry_id] = _read_time(source), _count(source.length())
+    rows = [(GROUP + name, [number, last_id, None if read > _COUNT_MAX else read])]
     for _ in range(source.length()):
-        consumer, seen_ms = source.string(), int.from_bytes(source.take(8), "little")
-        active_ms = int.from_bytes(source.take(8), "little") if version > 2 else seen_ms
+        consumer, seen_ms = source.string(), _read_time(source)
+        active_ms = _read_time(source) if version > 2 else seen_ms
         rows.append((CONSUMER + prefix + consumer, [seen_ms, active_ms]))
         for _ in range(source.length()):
             entry_id = source.take(16)
             if entry_id not in given:
                 raise BadFormat
-            rows.append((PENDING + prefix + entry_id, [consumer, *given.pop(entry_id)]))
+            delivered_ms, deliveries = given.pop(entry_id)
+            source.spend(len(consumer))  # every pending entry is stored with its consumer's name
+            if not consumer:  # with time 0 the entry would count as released
+                delivered_ms = delivered_ms or 1
+            rows.append((PENDING + prefix + entry_id, [consumer, delivered_ms, deliveries]))
     for _ in range(source.length() if version > 4 else 0):
         entry_id = source.take(16)
         if entry_id not in given:
             raise BadFormat
-        rows.append((PENDING + prefix + entry_id, [b"", *given.pop(entry_id)]))
+        rows.append((PENDING + prefix + entry_id, [b"", 0, given.pop(entry_id)[1]]))
     if given:
         raise BadFormat
     return rows
@@ -201,7 +227,7 @@ def _skip_producers(source: Reader) -> None:
 
 def _entries(source: Reader) -> list[tuple[bytes, list[bytes]]]:
     """Those of one node."""
-    first_id, items = source.string(), iter(listpack(source.string()))
+    first_id, items = source.string(), iter(source.items(listpack))
     if len(first_id) != 16:
         raise BadFormat
     ms, sequence = _halves(first_id)
@@ -209,16 +235,20 @@ def _entries(source: Reader) -> list[tuple[bytes, list[bytes]]]:
     try:
         count, deleted = int(next(items)), int(next(items))
         names = [next(items) for _ in range(int(next(items)))]
+        names_bytes = sum(map(len, names))
         if next(items) != b"0":
             raise BadFormat
         for _ in range(count + deleted):
             flags, entry_ms, entry_sequence = int(next(items)), ms + int(next(items)), sequence + int(next(items))
             if flags & _SAME_FIELDS:
+                source.spend(names_bytes)  # every entry is stored with its field names
                 fields = [word for name in names for word in (name, next(items))]
             else:
                 fields = [next(items) for _ in range(2 * int(next(items)))]
             next(items)  # how many items these were
             if not flags & _DELETED:
+                if not fields:
+                    raise BadFormat
                 halves = [(half & _UNKNOWN).to_bytes(8, "big") for half in (entry_ms, entry_sequence)]
                 found.append((b"".join(halves), fields))
     except (StopIteration, ValueError, OverflowError, RuntimeError):

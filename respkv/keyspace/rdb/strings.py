@@ -15,6 +15,7 @@ more than `_COMPRESS_BYTES_MAX` are not compressed, so that DUMP does not hold u
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from mmap import mmap
 from typing import Final
 
@@ -27,10 +28,15 @@ _COMPRESS_BYTES_MIN: Final = 21
 _COMPRESS_BYTES_MAX: Final = 64 << 20
 _GAIN_BYTES_MIN: Final = 4
 _LZF_RATIO_MAX: Final = 264 // 3 + 1  # no three bytes of LZF stand for more than 264
+UNLIMITED: Final = 1 << 62
 
 
 class BadFormat(Exception):
     """The bytes are intact but not what they should be."""
+
+
+class TooLarge(BadFormat):
+    """The value expands to more bytes or elements than the reader allows."""
 
 
 def encode_length(length: int) -> bytes:
@@ -75,12 +81,16 @@ class Reader:
 
     version     of the format
     room_bytes  strings may have so many bytes in all from here on: so little compressed data cannot fill the memory
+    room_items  the same limit for the elements of listpacks and the other compact encodings
     """
 
-    def __init__(self, data: bytes | mmap, at: int, end: int, *, version: int, room_bytes: int) -> None:
+    def __init__(
+        self, data: bytes | mmap, at: int, end: int, *, version: int, room_bytes: int, room_items: int = UNLIMITED
+    ) -> None:
         self.at = at
         self.version = version
         self.room_bytes = room_bytes
+        self.room_items = room_items
         self._data = data
         self._end = end
 
@@ -113,19 +123,26 @@ class Reader:
     def string(self) -> bytes:
         length = self._length_or_code()
         if length >= 0:
-            self._spend(length)
-            return self.take(length)
+            value = self.take(length)
+            self.spend(length)
+            return value
         if -length in _INTEGERS:
             shape = _INTEGERS[-length]
             return b"%d" % int(shape.unpack(self.take(shape.size))[0])
         if -length != _LZF:
             raise BadFormat
         packed_bytes, value_bytes = self.length(), self.length()
-        self._spend(value_bytes)
         packed = self.take(packed_bytes)
         if not 0 < value_bytes <= packed_bytes * _LZF_RATIO_MAX:
             raise BadFormat
+        self.spend(value_bytes)
         return _unpack(packed, value_bytes)
+
+    def items(self, parse: Callable[[bytes, int], list[bytes]]) -> list[bytes]:
+        """Reads a string that holds a compact encoding. `parse` is its parser in `respkv.keyspace.rdb.packed`."""
+        found = parse(self.string(), self.room_items)
+        self.room_items -= len(found)
+        return found
 
     def skip(self, count: int) -> None:
         """So many bytes."""
@@ -145,16 +162,17 @@ class Reader:
                     raise BadFormat
             self.skip(length)
 
-    def _spend(self, count: int) -> None:
+    def spend(self, count: int) -> None:
+        """Charges `count` bytes of the decoded value to `room_bytes`."""
         self.room_bytes -= count
         if self.room_bytes < 0:
-            raise BadFormat
+            raise TooLarge
 
 
 def _unpack(packed: bytes, value_bytes: int) -> bytes:
     try:
         value: bytes | None = lzf.decompress(packed, value_bytes)  # None: it would be longer
-    except ValueError:
+    except (ValueError, OverflowError):
         raise BadFormat from None
     if value is None or len(value) != value_bytes:
         raise BadFormat

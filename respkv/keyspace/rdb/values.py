@@ -191,7 +191,7 @@ def _hash_with_delays(source: Reader) -> list[tuple[bytes, bytes, int]]:
 
 def _packed_hash_with_expiries(source: Reader) -> list[tuple[bytes, bytes, int]]:
     _time(source)
-    words = listpack(source.string())
+    words = source.items(listpack)
     try:
         return list(zip(words[::3], words[1::3], map(int, words[2::3]), strict=True))
     except ValueError:
@@ -214,16 +214,16 @@ def _packed_scores(words: list[bytes]) -> dict[bytes, float]:
 
 
 def _ziplists(source: Reader) -> list[bytes]:
-    return [item for _ in range(source.length()) for item in ziplist(source.string())]
+    return [item for _ in range(source.length()) for item in source.items(ziplist)]
 
 
 def _nodes(source: Reader) -> list[bytes]:
     found: list[bytes] = []
     for _ in range(source.length()):
-        kind, node = source.length(), source.string()
+        kind = source.length()
         if kind == _PACKED:
-            found += listpack(node)
-        elif kind == _PLAIN and node:
+            found += source.items(listpack)
+        elif kind == _PLAIN and (node := source.string()):
             found.append(node)
         else:
             raise BadFormat
@@ -237,16 +237,16 @@ _READERS: Final[dict[int, tuple[int, Callable[[Reader], Any]]]] = {
     3: (SORTED_SET, _old_sorted_set),
     4: (HASH, _hash),
     5: (SORTED_SET, _sorted_set),
-    9: (HASH, lambda source: _pairs(zipmap(source.string()))),
-    10: (LIST, lambda source: ziplist(source.string())),
-    11: (SET, lambda source: intset(source.string())),
-    12: (SORTED_SET, lambda source: _packed_scores(ziplist(source.string()))),
-    13: (HASH, lambda source: _pairs(ziplist(source.string()))),
+    9: (HASH, lambda source: _pairs(source.items(zipmap))),
+    10: (LIST, lambda source: source.items(ziplist)),
+    11: (SET, lambda source: source.items(intset)),
+    12: (SORTED_SET, lambda source: _packed_scores(source.items(ziplist))),
+    13: (HASH, lambda source: _pairs(source.items(ziplist))),
     14: (LIST, _ziplists),
-    16: (HASH, lambda source: _pairs(listpack(source.string()))),
-    17: (SORTED_SET, lambda source: _packed_scores(listpack(source.string()))),
+    16: (HASH, lambda source: _pairs(source.items(listpack))),
+    17: (SORTED_SET, lambda source: _packed_scores(source.items(listpack))),
     18: (LIST, _nodes),
-    20: (SET, lambda source: _members(listpack(source.string()))),
+    20: (SET, lambda source: _members(source.items(listpack))),
     **{code: (STREAM, partial(streams.decode_stream, version=version)) for code, version in streams.CODES.items()},
 }
 _EXPIRING_HASHES: Final = (  # of Redis, and of Valkey: from 22 on their codes differ
