@@ -16,7 +16,7 @@ BIN := .venv/bin
 SOURCES := respkv tests
 
 # Each dependency is used by one of these, as the product uses it; test_replace_file runs whole nodes.
-LOWEST := validation cli client codec commands_comparing config intake keyspace_expiry listener metrics_and_log peers \
+LOWEST := validation cli client codec commands_comparing config keyspace_expiry listener metrics_and_log peers \
 	raft_core rdb replace_file resp_parser suspension
 
 # These compare with the newest Redis, too.

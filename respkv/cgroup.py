@@ -10,7 +10,9 @@ from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import Final
 
-PROCESS: Final = Path("/proc/self")
+from respkv.system import platform
+
+PROCESS: Final = platform.PROC / "self"
 
 
 def groups(controller: str, process: Path = PROCESS) -> Iterator[Path]:

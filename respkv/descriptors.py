@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import errno
 import os
-import resource
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -19,11 +18,12 @@ from respkv.cluster.peers import HANDSHAKES_MAX
 from respkv.config import Config, ConfigError
 from respkv.disk import Disk
 from respkv.listener import ACCEPTS_PER_TURN
+from respkv.system import platform
 
 DESCRIPTORS_MAX: Final = 1 << 20  # what Linux allows unless told otherwise
 SPARES: Final = 32
 CLIENTS_MIN: Final = 10
-_PROCESS: Final = 64  # the loop, locks, pipes, logs, the intake, the metrics' clients, long reads
+_PROCESS: Final = 64  # the loop, locks, pipes, logs, the metrics' clients, long reads
 _SHARD: Final = 6  # its lock, the next data file, and what is merged, hinted or received meanwhile
 _SEGMENTS: Final = 4  # of the journal, beside those whose content is to be kept
 _Opened = TypeVar("_Opened")
@@ -32,12 +32,7 @@ _TOO_MANY_CLIENTS: Final = "The operating system is not able to handle the speci
 
 def allowed() -> int:
     """How many descriptors the process may have, once its limit is raised as far as it goes."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    most = DESCRIPTORS_MAX if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS_MAX)
-    if soft < most:
-        soft = most
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    return soft
+    return platform.raise_descriptor_limit(DESCRIPTORS_MAX)
 
 
 def _needed(config: Config, data_files: int) -> tuple[int, int]:

@@ -23,6 +23,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast
 
+from respkv.system import platform
+
 DIRECTORY_MODE: Final = 0o775
 _ZEROS = bytes(1 << 20)
 _Call = TypeVar("_Call", bound=Callable[..., None])
@@ -51,8 +53,7 @@ def _names_file(call: _Call) -> _Call:
         try:
             call(self, fd, *args)
         except OSError as error:
-            with suppress(OSError):
-                error.filename = os.readlink(f"/proc/self/fd/{fd}")
+            error.filename = platform.path_of(fd) or error.filename
             most = resource.getrlimit(resource.RLIMIT_FSIZE)[0]
             if error.errno == errno.EFBIG and most != resource.RLIM_INFINITY:
                 error.strerror = f"{os.strerror(errno.EFBIG)} (ulimit -f allows {most} bytes)"
@@ -91,7 +92,7 @@ class Disk:
     @_names_file
     def allocate(self, fd: int, size_bytes: int) -> None:
         """Reserves blocks up to `size_bytes`, so that writing there needs no more space."""
-        os.posix_fallocate(fd, 0, size_bytes)
+        platform.allocate(fd, size_bytes)
 
     def clear(self, fd: int, start: int, end: int) -> None:
         """Writes zeros from `start` to `end`. The first write to a block that is only reserved marks it as used, which
@@ -113,13 +114,13 @@ class Disk:
     @_names_file
     def sync(self, fd: int) -> None:
         """Returns once the file's data is on the disk (fdatasync)."""
-        os.fdatasync(fd)
+        platform.sync_data(fd)
 
     def sync_dir(self, path: Path) -> None:
         """Makes the names in the directory `path` durable."""
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(fd)
+            platform.sync_all(fd)
         finally:
             os.close(fd)
 

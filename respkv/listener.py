@@ -18,15 +18,15 @@ import ssl
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from respkv.config import ConfigError
+from respkv.system import platform
 
 ACCEPTS_PER_TURN = 16
 HANDSHAKE_S = 10.0  # for TLS
 PATIENCE_S = 3.0
 RETRY_S = 0.1
-_LISTENS: Final = "0A"  # a state in /proc/net/tcp
 
 Opened = TypeVar("Opened")
 
@@ -92,19 +92,9 @@ async def _patiently(port: int, open_it: Callable[[], Awaitable[Opened]]) -> Ope
         try:
             return await open_it()
         except OSError as error:
-            if error.errno != errno.EADDRINUSE or time.monotonic() > end or _is_served(port):
+            if error.errno != errno.EADDRINUSE or time.monotonic() > end or platform.has_listener(port):
                 raise
         await asyncio.sleep(RETRY_S)
-
-
-def _is_served(port: int) -> bool:
-    """Whether somebody listens on this port. True where the system does not tell."""
-    try:
-        tables = [file.read_text() for file in Path("/proc/self/net").glob("tcp*")]
-    except OSError:
-        return True
-    rows = [row.split() for table in tables for row in table.splitlines()[1:]]
-    return not rows or any(int(row[1].rpartition(":")[2], 16) == port and row[3] == _LISTENS for row in rows)
 
 
 def _nowhere(addresses: Sequence[str]) -> ConfigError:
@@ -114,7 +104,7 @@ def _nowhere(addresses: Sequence[str]) -> ConfigError:
 def _cannot_bind(option: str, address: str, port: int, error: OSError) -> ConfigError:
     if error.errno != errno.EADDRINUSE:
         return cannot_listen("bind", f"{address}, port {port}", error)
-    if _is_served(port):
+    if platform.has_listener(port):
         what_to_do = "stop what listens there, or choose another port"
     else:
         what_to_do = "an outgoing connection has it; choose a port outside net.ipv4.ip_local_port_range"

@@ -29,7 +29,6 @@ from respkv.cluster.timeofday import TimeOfDay
 from respkv.cluster.topology import Topology
 from respkv.config import Config, ConfigError
 from respkv.config.live import Live
-from respkv.cores import usable_cores
 from respkv.descriptors import SparingDisk
 from respkv.disk import make_directory
 from respkv.doors import Doors
@@ -42,12 +41,9 @@ from respkv.raft.log import ShardLog
 from respkv.raft.messages import REPLICA_KIND_MAX
 from respkv.raft.segment import JournalDamaged
 from respkv.server.clients.connection import Connection
-from respkv.server.clients.lending import Lending
 from respkv.server.events.peer_messages import PUBLISH
 from respkv.server.host.acks import ACKS_ASK
 from respkv.server.host.endpoints import ANNOUNCE
-from respkv.server.host.hugepages import HugePages, refuse_huge_pages
-from respkv.server.host.memory import return_free_memory
 from respkv.server.limits.eviction import SHARD_FULL
 from respkv.server.limits.headroom import Headroom
 from respkv.server.limits.places import Places
@@ -61,6 +57,7 @@ from respkv.shard.proposer import Proposer
 from respkv.shard.repair import StartError, open_journal
 from respkv.shard.replica import Replica
 from respkv.storage.errors import StorageError
+from respkv.system import platform
 from respkv.turn import Turn
 
 log = structlog.get_logger()
@@ -114,7 +111,7 @@ class Node:
         """
         config = self.config
         if not config.huge_pages:
-            refuse_huge_pages()
+            platform.disable_huge_pages()
         self._open_journal()
         self._make_replicas()
         self._make_server()
@@ -138,8 +135,6 @@ class Node:
         self._keep_running(self._tick())
         self._keep_running(self._keep_up())
         await self.server.shared_users.hear(len(self.topology.nodes) // 2, 2 * config.election_timeout_ms / 1000)
-        if wants_intake(config):
-            self.server.lending = Lending(self._loop, self.server)
         await self._doors.open()
         if tls.is_used(config):
             self._follow_certificates()
@@ -396,14 +391,11 @@ class Node:
 
     async def _keep_up(self) -> None:
         trimmed, commands = 0, 0
-        huge_pages = HugePages() if self.config.huge_pages else None
         for turn in itertools.count(TRIM_TURNS):
             before, commands = commands, self.server.stats.commands
             if turn - trimmed >= TRIM_TURNS and commands - before < QUIET_COMMANDS:
-                self._worker.submit(return_free_memory, lambda _error: None)
+                self._worker.submit(platform.trim_heap, lambda _error: None)
                 trimmed = turn
-            if huge_pages is not None and huge_pages.is_due():
-                self._worker.submit(huge_pages.ask, lambda _error: None)
             await asyncio.sleep(UPKEEP_S)
             self.server.close_idle()
             self.server.outbox.tick()
@@ -480,8 +472,6 @@ class Node:
             task.cancel()
         for connection in list(self.server.clients.values()):
             connection.close_now()
-        if self.server.lending is not None:
-            self.server.lending.stop()
         await self.peers.stop()
         self._stop_metrics()
         self._syncer.stop()
@@ -517,11 +507,6 @@ class Node:
         clients = self.server.clients.values()
         withdrawing = any(proposer.blocked for proposer in self.server.proposers)
         return self._is_wanted() or self._owes() or withdrawing or any(client.waiting for client in clients)
-
-
-def wants_intake(config: Config) -> bool:
-    """Whether pipelines of SETs are worth a second process: with `auto`, if there is more than one core to use."""
-    return config.intake == "yes" or (config.intake == "auto" and usable_cores() > 1)
 
 
 def _tame_collector() -> None:

@@ -7,7 +7,6 @@ takes no longer than the hop.
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 import time
 from collections import deque
@@ -16,6 +15,7 @@ from queue import SimpleQueue
 from typing import Final
 
 from respkv.config import ConfigError
+from respkv.system import platform
 
 Job = Callable[[], None]
 Done = Callable[[BaseException | None], None]
@@ -136,7 +136,7 @@ class Syncer:
         self,
         loop: asyncio.AbstractEventLoop,
         done: Callable[[int, BaseException | None], None],
-        sync: Callable[[int], None] = os.fdatasync,
+        sync: Callable[[int], None] = platform.sync_data,
         observe: Callable[[float], None] = lambda _: None,
     ) -> None:
         self._loop = loop

@@ -12,8 +12,7 @@ All others do what the system does by default: SIGQUIT ends the process at once,
 from __future__ import annotations
 
 import signal
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from types import FrameType
 from typing import Final
 
@@ -35,14 +34,3 @@ def heed(end: Callable[[bool], None]) -> None:
         signal.signal(number, signal.SIG_IGN)
     for number in _ENDING:
         signal.signal(number, ask)
-
-
-@contextmanager
-def withheld() -> Iterator[None]:
-    """Processes that are started meanwhile never get the signals above: those are for the node, although terminals and
-    service managers send them to all of its processes."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, (*_ENDING, signal.SIGHUP, *WITHOUT_EFFECT))
-    try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)

@@ -6,6 +6,8 @@ import os
 from pathlib import Path
 from typing import Final
 
+from respkv.system import platform
+
 PID_FILE: Final = "respkv.pid"
 
 
@@ -20,8 +22,7 @@ def running_pid(directory: Path) -> int | None:
         os.kill(pid, 0)
     except (OSError, ValueError, IndexError, OverflowError):
         return None
-    try:
-        command = Path(f"/proc/{pid}/cmdline").read_bytes()
-    except OSError:
-        return pid  # no /proc here: believe the file
-    return pid if b"respkv" in command and pid != os.getpid() else None
+    command = platform.command_line(pid)
+    if command is None:
+        return pid  # without /proc, trust the pid file
+    return pid if "respkv" in " ".join(command) and pid != os.getpid() else None

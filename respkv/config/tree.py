@@ -282,10 +282,8 @@ class Config:
         "Memory for collections and streams in use; bytes, or % of what the node may use.",
         live=True,
     )
-    huge_pages: bool = option(True, "huge-pages", yes_no, "Whether to ask for huge pages for the memory.")
-    intake: str = option(
-        "auto", "intake", choice("auto", "yes", "no"), "Whether a second process reads pipelines of plain SETs."
-    )
+    huge_pages: bool = option(True, "huge-pages", yes_no, "`no` turns transparent huge pages off.")
+    intake: str = option("auto", "intake", choice("auto", "yes", "no"), "Accepted for compatibility; it has no effect.")
     merge_dead_ratio: float = option(
         0.5, "merge-dead-ratio", ratio(0.05, 0.95), "Share of dead bytes at which data files are merged.", live=True
     )

@@ -6,10 +6,10 @@ machine.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
+
+from respkv.system import platform
 
 DRIFT = 0.9  # a lease lasts this part of the minimum election timeout
 NEVER = float("-inf")
@@ -18,7 +18,7 @@ NEVER = float("-inf")
 class Clock:
     """The time that elections and leases run on, in seconds; tests replace `now`."""
 
-    now: Callable[[], float] = staticmethod(partial(time.clock_gettime, time.CLOCK_BOOTTIME))
+    now: Callable[[], float] = staticmethod(platform.monotonic_s)
 
 
 @dataclass(frozen=True, slots=True)

@@ -53,7 +53,6 @@ from respkv.storage import Snapshot
 if TYPE_CHECKING:
     from respkv.commands.table import Spec
     from respkv.server.clients.connection import Connection
-    from respkv.server.clients.lending import Lending
     from respkv.server.limits.users import SharedUsers
     from respkv.server.session.bursts import Burst
     from respkv.server.session.session import Session
@@ -77,7 +76,6 @@ class Server:
     """
 
     shared_users: SharedUsers
-    lending: Lending | None = None
 
     def __init__(
         self,
@@ -279,8 +277,6 @@ class Server:
         self.peer_messages.tick()
         self.feed.tick()
         self.pause.tick()
-        if self.lending is not None:
-            self.lending.tick()
         if not self.cron_paused:
             self.evictor.look()
             self.tracking.evict()

@@ -82,7 +82,6 @@ Wire = Run | msgspec.Raw
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[Run]).decode
-decode_puts_run = msgspec.msgpack.Decoder(Puts).decode
 """The inverse of `encode_puts_run`. Raises msgspec.DecodeError."""
 
 

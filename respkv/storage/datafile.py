@@ -28,6 +28,7 @@ from respkv.disk import Disk
 from respkv.storage import record
 from respkv.storage.errors import Damaged, Locked
 from respkv.storage.frame import FILE_HEAD_BYTES, FileHead
+from respkv.system import platform
 
 if TYPE_CHECKING:
     from respkv.storage.columns import Records
@@ -245,11 +246,4 @@ def lock(path: Path) -> int:
 
 def is_last(fd: int) -> bool:
     """Whether nothing else leads to the file of `fd`: no name, and no other opening of it, by whatever process."""
-    if os.fstat(fd).st_nlink:
-        return False
-    try:
-        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_WRLCK)  # which only the last one is granted
-        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-    except OSError:
-        return False
-    return True
+    return not (os.fstat(fd).st_nlink or platform.is_open_elsewhere(fd))

@@ -6,7 +6,6 @@ written as DUMP would tell of them.
 
 from __future__ import annotations
 
-import os
 import shutil
 import tempfile
 import time
@@ -24,6 +23,7 @@ from respkv.keyspace.system import DATABASES_MAX, LAYOUT
 from respkv.overview import find_leaders, gather
 from respkv.shard.machine import Machine
 from respkv.storage import Bitcask
+from respkv.system import platform
 from respkv.transfer.copying import Seen
 from respkv.transfer.files import Writer
 from respkv.transfer.pipeline import Pipeline
@@ -47,7 +47,7 @@ class _Steady:
         written = self._file.write(data)
         self._file.flush()
         with suppress(OSError):  # a pipe
-            os.fdatasync(self._file.fileno())
+            platform.sync_data(self._file.fileno())
         return written
 
 

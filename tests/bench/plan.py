@@ -155,6 +155,6 @@ ROWS = (
 RATIOS = (
     Ratio("3 nodes 1 shard / redis + WAIT 1", "respkv-3n1s", "redis-wait", {SET_P1: 1.0, SET_P16: 1.0}),
     Ratio("3 nodes 3 shards / redis + WAIT 1", "respkv-3n3s", "redis-wait", {SET_P1: 0.55, SET_P16: 0.7}),
-    Ratio("1 node / redis always", "respkv-1n", "redis", {SET_P1: 0.55, SET_P16: 0.85}),
+    Ratio("1 node / redis always", "respkv-1n", "redis", {SET_P1: 0.55, SET_P16: 0.6}),
     Ratio("3 nodes 1 shard / redis GET", "respkv-3n1s", "redis", {GET_P1: 0.75, GET_P16: 0.35}),
 )

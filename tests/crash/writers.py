@@ -3,7 +3,7 @@
 Each writer has a connection to one node, which it makes anew when it breaks, and keys of its own: counters that it
 increments and keys that it sets once, each with a value of its own, spread over all shards. It sends a few commands at
 a time and pairs replies with them in order; what had no reply when the connection broke may have been applied. Now and
-then it sends nothing but pipelines of SETs for a while, which the intake of its node reads for it.
+then it sends nothing but pipelines of SETs for a while.
 
 `check` holds a server to it: every acknowledged SET is there, a SET that was refused as not applied is not, and each
 counter has at least the acknowledged and at most the acknowledged and unknown increments.
@@ -23,10 +23,10 @@ from typing import Any
 
 import hiredis
 
-from respkv.intake import PIPELINE_MIN
 from tests.cluster import POLL_S, NodeProcess, TestCluster, wait_until
 
 COUNTERS = 6
+SETS_MIN = 8  # in a pipeline of SETs only
 PIPELINE_MAX = 6
 PIPELINES_MAX = 100
 REPLY_S = 15.0
@@ -98,7 +98,7 @@ class Writer(threading.Thread):
             self._pipelines = self._random.randint(1, PIPELINES_MAX)
         if self._pipelines > 0:
             self._pipelines -= 1
-            return [self._set() for _ in range(self._random.randint(PIPELINE_MIN, 2 * PIPELINE_MIN))]
+            return [self._set() for _ in range(self._random.randint(SETS_MIN, 2 * SETS_MIN))]
         commands: list[Command] = []
         for _ in range(self._random.randint(1, PIPELINE_MAX)):
             if self._random.random() < 0.5:

@@ -35,7 +35,7 @@ class Waiter(Caller):
 
 def alone(directory: Path, **flags: str) -> Config:
     """The only node of a cluster of three shards."""
-    own = {"dir": str(directory), "port": str(free_ports(1)), "intake": "no", "cluster-shards": "3"}
+    own = {"dir": str(directory), "port": str(free_ports(1)), "cluster-shards": "3"}
     return load(environ={}, flags=own | flags)
 
 

@@ -111,22 +111,18 @@ def test_one_database_is_cleared_and_stays_so_everywhere(leader: Leader, tmp_pat
 RESERVED_KEY = part_key(b"familyid", 1)
 
 
-@pytest.mark.parametrize("intake", ["yes", "no"])
-def test_reserved_keys_are_refused_however_they_come(tmp_path: Path, intake: str) -> None:
+def test_reserved_keys_are_refused_however_they_come(tmp_path: Path) -> None:
     get, put = [b"GET", RESERVED_KEY], [b"SET", RESERVED_KEY, b"x"]
     others = [
         [b"INCR", RESERVED], [b"MGET", b"a", RESERVED_KEY], [b"DEL", RESERVED_KEY], [b"SET", RESERVED, b"x", b"NX"],
         [b"MSET", b"a", b"1", RESERVED, b"x"], [b"RENAME", b"a", RESERVED_KEY], [b"COPY", b"a", RESERVED_KEY],
         [b"OBJECT", b"ENCODING", RESERVED_KEY], [b"WATCH", RESERVED_KEY], [b"DEBUG", b"OBJECT", RESERVED_KEY],
     ]  # fmt: skip
-    with respkv(tmp_path, "--intake", intake) as port, Wire(port) as wire:
+    with respkv(tmp_path) as port, Wire(port) as wire:
         assert wire("SET a 1") == b"OK"
         pipelines = [[get] * 20, [put] * 20, [put, get, put], [put] * 20]
         for command in [get, put, *others]:
             assert "are reserved" in str(wire(command)), command
-        for _ in range(100):  # of the next ones many are read by the intake
-            wire.send(*[[b"SET", b"b", b"1"]] * 20)
-            assert [wire.reply() for _ in range(20)] == [b"OK"] * 20
         for commands in pipelines:
             wire.send(*commands)
             for command in commands:
@@ -135,7 +131,7 @@ def test_reserved_keys_are_refused_however_they_come(tmp_path: Path, intake: str
         assert "are reserved" in str(wire([b"GET", prefix_of(1) + b"a"]))  # whose value is at hand
         assert [wire("MULTI"), type(wire(put)), type(wire("EXEC"))] == [b"OK", hiredis.ReplyError, hiredis.ReplyError]
         assert wire([b"SET", b"\0other", b"1"]) == b"OK"
-        assert [wire([b"GET", b"\0other"]), wire("DBSIZE")] == [b"1", 3]
+        assert [wire([b"GET", b"\0other"]), wire("DBSIZE")] == [b"1", 2]
 
 
 # --- as in Redis

@@ -12,9 +12,7 @@ import pytest
 import uvloop
 
 from respkv.config.load import load
-from respkv.intake import Frame
 from respkv.node import Node
-from respkv.server.clients.lending import Lending
 from tests.cluster import free_ports
 
 Client = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -43,12 +41,11 @@ async def _lead(node: Node) -> None:
 class Asking:
     """A node that runs here, with three shards, and clients of it."""
 
-    def __init__(self, directory: Path, **options: str) -> None:
+    def __init__(self, directory: Path) -> None:
         self._port = free_ports(1)
         self._settings = {
             "dir": str(directory), "port": str(self._port), "cluster-shards": "3",
             "cluster-follow-clients": "no",  # so that nobody takes the counts away
-            **options,
         }  # fmt: skip
 
     def __call__(self, act: Callable[[Client], Coroutine[Any, Any, None]], *, cluster_view: bool = False) -> list[int]:
@@ -72,7 +69,7 @@ class Asking:
 
 @pytest.fixture
 def asking(tmp_path: Path) -> Asking:
-    return Asking(tmp_path, intake="no")
+    return Asking(tmp_path)
 
 
 WAYS: list[Any] = [
@@ -105,23 +102,3 @@ def test_a_command_over_several_shards_counts_once_for_each(asking: Asking) -> N
         await ask(client, ["MGET " + " ".join(KEYS), "MSET " + " 1 ".join(KEYS) + " 1"])
 
     assert asking(act) == [2, 2, 2]
-
-
-@pytest.mark.parametrize("cluster_view", [False, True])
-def test_what_the_intake_has_read_counts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cluster_view: bool) -> None:
-    sent = taken = 0
-    take_puts = Lending._take_puts
-
-    def count(lending: Lending, frame: Frame) -> None:
-        nonlocal taken
-        taken += 1
-        take_puts(lending, frame)
-
-    async def act(client: Client) -> None:
-        nonlocal sent
-        while taken < 3:
-            await ask(client, SETS)
-            sent += len(SETS)
-
-    monkeypatch.setattr(Lending, "_take_puts", count)
-    assert sum(Asking(tmp_path, intake="yes")(act, cluster_view=cluster_view)) == sent

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -12,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from respkv import launch
-from respkv.intake import LENGTH
 from tests.unit.running import ROOT, Wire, eventually, free_ports
 
 NAMES = ("queue", "random", "typing", "signal", "rich", "structlog")
@@ -34,21 +32,6 @@ def test_what_is_launched_is_this_package_and_takes_nothing_from_the_working_dir
     done = subprocess.run(launch.command("respkv", "--version"), capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.startswith("respkv ")
-
-
-def test_the_intake_starts_where_files_are_named_like_modules(theirs: Path) -> None:
-    frames, their_frames = socket.socketpair()
-    control, their_control = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with frames, their_frames, control, their_control:
-        control.send(bytes(16384))
-        descriptors = their_frames.fileno(), their_control.fileno()
-        command = launch.command("respkv.intake", *map(str, descriptors))
-        with subprocess.Popen(command, pass_fds=descriptors) as process:
-            their_frames.close()
-            frames.settimeout(30)
-            assert len(frames.recv(LENGTH.size)) == LENGTH.size  # of the frame that says "ready"
-            control.close()
-            assert process.wait(30) == 0
 
 
 def test_a_cluster_runs_where_files_are_named_like_modules(theirs: Path) -> None:

@@ -99,7 +99,6 @@ class World:
         self.faults: list[tuple[Connection, Exception]] = []
         self.renamed: dict[bytes, bytes] = {}
         self.shares = Shares(self.wake)
-        self.lending = None
         self.blocked: dict[int, Any] = {}
         self.runner = Runner(cast("Any", self))
         self.access = SimpleNamespace(newcomer=lambda: SimpleNamespace(everything=True), open=True)
@@ -233,17 +232,6 @@ def test_who_meets_a_fault_is_disconnected_and_it_is_logged(monkeypatch: pytest.
     drop(cast("Any", SimpleNamespace(session=session, abort=lambda: aborted.append(True))), error)
     assert aborted == [True]
     assert logged == [("connection_failed", {"client": 7, "address": "1.2.3.4:5", "exc_info": error})]
-
-
-def test_a_client_that_has_sent_something_is_not_lent(world: World) -> None:
-    client = world.client()
-    client.transport = cast("Any", SimpleNamespace(pause_reading=lambda: None))
-    client.direct_fd = 7
-    client.data_received(put(b"a"))
-    assert client.lend() == -1
-    world.runner.run_arrived()
-    client.waiting.clear()
-    assert client.lend() == 7
 
 
 # -- reads

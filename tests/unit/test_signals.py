@@ -57,7 +57,7 @@ def start(tmp_path: Path, environ: dict[str, str], port: int) -> Iterator[Start]
     started = []
 
     def run(*python: str) -> subprocess.Popen[str]:
-        server = ["server", "--dir", str(tmp_path / "data"), "--port", str(port), "--intake", "yes"]
+        server = ["server", "--dir", str(tmp_path / "data"), "--port", str(port)]
         with (tmp_path / "out").open("w") as out:
             command = [sys.executable, *python, *server]
             process = subprocess.Popen(command, env=environ, stdout=out, stderr=out, text=True)
@@ -74,34 +74,13 @@ def said(tmp_path: Path, text: str) -> bool:
     return text in (tmp_path / "out").read_text()
 
 
-def intake_of(process: subprocess.Popen[str], port: int) -> int:
-    """The process that reads pipelines, once there is one."""
-    children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
-    with Wire(port) as wire:
-
-        def is_started() -> str:
-            wire.send(*["SET key value"] * 20)
-            assert [wire.reply() for _ in range(20)] == [b"OK"] * 20
-            return children.read_text()
-
-        eventually(is_started)
-    return int(children.read_text())
-
-
-def test_a_node_and_its_intake_live_through_what_is_not_about_their_end(
-    start: Start, tmp_path: Path, port: int
-) -> None:
+def test_a_node_survives_signals_that_do_not_ask_it_to_stop(start: Start, tmp_path: Path, port: int) -> None:
     process = start("-m", "respkv")
     eventually(lambda: said(tmp_path, "node_started"))
-    intake = intake_of(process, port)
-    for name in ("INT", "TERM", "HUP", "USR1", "USR2", "ALRM"):  # while it starts
-        os.kill(intake, signal.Signals[f"SIG{name}"])
     for name in LIVED_THROUGH:
         process.send_signal(signal.Signals[f"SIG{name}"])
         with Wire(port) as wire:
             assert wire("PING") == b"PONG", name
-    assert intake_of(process, port) == intake
-    assert not said(tmp_path, "intake_lost")
     process.send_signal(signal.SIGTERM)
     process.send_signal(signal.SIGTERM)
     assert process.wait(30) == 0

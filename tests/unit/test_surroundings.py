@@ -53,26 +53,15 @@ def node(directory: Path, *options: str, redirections: str = "", before: str = "
     assert status == 0
 
 
-def children(pid: int) -> list[int]:
-    return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
-
-
 @pytest.mark.parametrize("redirections", ["<&-", "2>&-", ALL_CLOSED])
-def test_a_node_and_its_intake_run_without_standard_streams(tmp_path: Path, redirections: str) -> None:
+def test_a_node_runs_without_standard_streams(tmp_path: Path, redirections: str) -> None:
     log = [] if redirections == "2>&-" else ["--log-file", str(tmp_path / "log")]
-    with node(tmp_path, "--intake", "yes", *log, redirections=redirections) as (pid, port):
+    with node(tmp_path, *log, redirections=redirections) as (pid, port):
         with Wire(port) as wire:
-
-            def lent() -> bool:
-                wire.send(*["SET key value"] * 50)
-                assert [wire.reply() for _ in range(50)] == [b"OK"] * 50
-                return bool(children(pid))
-
-            eventually(lent)
-        for process in (pid, *children(pid)):
-            for number, closed in enumerate(("<&-", " >&-", "2>&-")):
-                if closed in redirections:
-                    assert str(Path(f"/proc/{process}/fd/{number}").readlink()) == os.devnull
+            assert wire("SET key value") == b"OK"
+        for number, closed in enumerate(("<&-", " >&-", "2>&-")):
+            if closed in redirections:
+                assert str(Path(f"/proc/{pid}/fd/{number}").readlink()) == os.devnull
         assert len(list(Path(f"/proc/{pid}/task").iterdir())) <= 1 + THREADS
 
 

@@ -29,7 +29,7 @@ from tests.unit.test_peers import until
 def cluster(tmp_path: Path) -> list[Config]:
     wanted = Wanted(nodes=3, shards=1, replicas=3, port=free_ports(3), hosts=None)
     assert write_cluster(tmp_path, wanted, init_only=True) == 0
-    return [load(tmp_path / f"node-{i}" / "respkv.toml", environ={}, flags={"intake": "no"}) for i in (1, 2, 3)]
+    return [load(tmp_path / f"node-{i}" / "respkv.toml", environ={}) for i in (1, 2, 3)]
 
 
 def incr(node: Node, key: bytes) -> Waiter:

@@ -12,8 +12,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections import deque
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from respkv import errors
 from respkv.acl.user import User
@@ -25,11 +24,11 @@ from respkv.server.limits.fairness import FOREVER
 from respkv.server.session.bursts import Burst, Pushed, Singles
 from respkv.server.session.session import HEARD, Session
 from respkv.server.session.sockets import address_of, hang_up, keep_alive
+from respkv.system import platform
 
 if TYPE_CHECKING:
     from respkv.server.server import Server
 
-_CORK: Final = getattr(socket, "TCP_CORK", 0)  # Linux alone has it
 BURST_COMMANDS = 512
 OPEN_BURSTS_MAX = 64
 OPEN_BYTES_MAX = 1 << 20
@@ -53,8 +52,6 @@ class Connection(asyncio.Protocol):
         self.dispatch_reasons = server.dispatch_reasons
         self.waiting: deque[Burst | Singles | Pushed] = deque()
         self.closing = self.held = self.listens = False
-        self.lent = False  # the intake reads it (`respkv.server.clients.lending`)
-        self.pipelines = 0  # bursts of plain SETs since it was read here
         self.flush_scheduled = False
         self.protocol_error: str | None = None
         self.parser = Parser(server.limits, authenticated=self.session.authenticated)
@@ -97,9 +94,6 @@ class Connection(asyncio.Protocol):
         if self.chunk:
             self.server.runner.run_arrived()
         self.server.traffic.gone(self.socket)
-        if self.lent:
-            hang_up(self.socket)
-            self._recall()
         self.transport = None
         self.closing = True
         self._backlog.clear()
@@ -290,10 +284,7 @@ class Connection(asyncio.Protocol):
         """Reads no more for now."""
         if self.reading and self.transport is not None:
             self.reading = False
-            if self.lent:
-                self._recall()
-            else:
-                self.transport.pause_reading()
+            self.transport.pause_reading()
 
     def hold(self) -> None:
         """No further command is run before `release`: one that is under way must have ended."""
@@ -303,7 +294,7 @@ class Connection(asyncio.Protocol):
     def listen(self) -> None:
         """Takes what the client sends nevertheless, some of it at least: so it is noticed when it goes."""
         self.listens = True
-        if self.transport is not None and not self.lent:
+        if self.transport is not None:
             self.transport.resume_reading()
 
     def release(self) -> None:
@@ -334,8 +325,7 @@ class Connection(asyncio.Protocol):
             self._end_with_protocol_error()
         if not self.reading and self.transport is not None and self.open_bytes <= OPEN_BYTES_MAX:
             self.reading = True
-            if not self.lent:
-                self.transport.resume_reading()
+            self.transport.resume_reading()
 
     def resume(self) -> None:
         """The same, where nothing of that command is under way."""
@@ -364,50 +354,6 @@ class Connection(asyncio.Protocol):
             reasons |= ELSEWHERE
         self.dispatch_reasons = self.dispatch_reasons & ~_OF_THE_SESSION | reasons
         self.fast = not self.dispatch_reasons and not self.closing
-
-    # -- the intake
-
-    def lend(self) -> int:
-        """The socket's descriptor, if somebody else may read it from now on; -1 if not now."""
-        if self.lent or self.chunk or not self.reading or self.direct_fd < 0:
-            return -1
-        if self.parser.pending_bytes or self._backlog or self.half_closed:
-            return -1
-        assert self.transport is not None
-        self.transport.pause_reading()
-        self.lent = True
-        return self.direct_fd
-
-    def takes_puts(self, leads: bool) -> bool:
-        """Whether plain SETs that the intake has read may join their batches unseen; `leads`: this node leads all
-        their shards."""
-        return (
-            self.fast
-            and self.reading
-            and not (self._backlog or self.closing)
-            and (leads or not self.session.cluster_view)
-        )
-
-    def take_puts(self, burst: Burst, now: float) -> None:
-        """They have joined."""
-        session = self.session
-        session.last_at, session.last_words = now, (b"SET",)
-        self.line_up(burst)
-
-    def come_back(self, data: bytes) -> None:
-        """The intake reads no more, and `data` is what comes next."""
-        self.lent = False
-        if self.transport is None:
-            return
-        if self.reading or self.listens:
-            self.transport.resume_reading()
-        if data and not self.closing:
-            self.data_received(data)
-
-    def _recall(self) -> None:
-        lending = self.server.lending
-        assert lending is not None
-        lending.recall(self)
 
     # -- the end
 
@@ -448,8 +394,7 @@ class Connection(asyncio.Protocol):
         transport = self.transport
         ends_itself = transport is not None and transport.can_write_eof()  # not with TLS
         if ends_itself:
-            with suppress(OSError):  # not TCP
-                self.socket.setsockopt(socket.IPPROTO_TCP, _CORK, 1)
+            platform.cork(self.socket)
         self.server.send_posted()
         if transport is not None:
             if ends_itself and not transport.get_write_buffer_size():

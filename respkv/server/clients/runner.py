@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, cast
 
 from respkv.cluster.slots import slot_of
 from respkv.commands.table import COMMANDS, Spec
-from respkv.intake import PIPELINE_MIN
 from respkv.keyspace.system import UNRESERVED, bucket_of, prefix_of
 from respkv.keyspace.values import KEY_BYTES_MAX
 from respkv.raft.group import Clock
@@ -157,9 +156,6 @@ class Runner:
             ready = list(ready)
             if len(ready) == len(commands) and self._join_all(burst, ready):
                 connection.line_up(burst)
-                has_plain_sets = bool(burst.replies[0])  # others have none yet
-                if has_plain_sets and connection.fast and len(commands) >= PIPELINE_MIN and self._server.lending:
-                    self._server.lending.pipelined(connection)
                 return []
         elif not connection.waiting:
             replies = self._answer(repeat(connection), ready, now, until, in_order=True)

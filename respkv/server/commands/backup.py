@@ -12,6 +12,7 @@ from respkv.commands.args import integer
 from respkv.commands.table import command
 from respkv.reply import OK, Reply
 from respkv.server.dispatch.router import Call
+from respkv.system import platform
 
 PIECE_BYTES = 256 << 10
 AHEAD_BYTES = 2 << 20  # that the disk may fetch meanwhile, so that nobody has to wait for the next pieces
@@ -70,7 +71,7 @@ def backup_read(call: Call) -> Reply:
         raise errors.generic("no such file")
     file = snapshot.files[number]
     try:
-        os.posix_fadvise(file.fd, offset + PIECE_BYTES, AHEAD_BYTES, os.POSIX_FADV_WILLNEED)
+        platform.prefetch(file.fd, offset + PIECE_BYTES, AHEAD_BYTES)
         return os.pread(file.fd, max(0, min(PIECE_BYTES, file.length - offset)), offset)
     except OSError as error:
         raise errors.generic(f"the file cannot be read: {error.strerror}") from None

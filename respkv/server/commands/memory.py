@@ -16,8 +16,9 @@ from respkv.keyspace.system import DATABASES_MAX, buckets_of
 from respkv.reply import OK, Reply, Verbatim
 from respkv.server.commands.containers import declare_help
 from respkv.server.dispatch.router import Call
-from respkv.server.host.memory import process_memory, return_free_memory
+from respkv.server.host.memory import process_memory
 from respkv.server.session.buffers import buffers
+from respkv.system import platform
 
 if TYPE_CHECKING:
     from respkv.server.server import Server
@@ -157,7 +158,7 @@ def memory_malloc_stats(call: Call) -> Reply:
     complexity=_ALLOCATOR_COMPLEXITY,
 )
 def memory_purge(call: Call) -> Reply:
-    return_free_memory()
+    platform.trim_heap()
     return OK
 
 

@@ -22,6 +22,7 @@ from respkv.keyspace.system import DATABASES_MAX
 from respkv.server.events.channels import CHANNEL, PATTERN, SHARD_CHANNEL
 from respkv.server.host.memory import process_memory, usable_bytes
 from respkv.server.session.buffers import buffers
+from respkv.system.platform import thread_usage
 
 if TYPE_CHECKING:
     from respkv.server.server import Server
@@ -60,7 +61,7 @@ def server(server: Server, *, cluster_view: bool) -> Fields:
         "lru_clock": int(time.time()) & _LRU_CLOCK_MAX,
         "executable": sys.executable,
         "config_file": config.file or "",
-        "io_threads_active": int(server.lending is not None and server.lending.ready),
+        "io_threads_active": 0,
     }
 
 
@@ -305,7 +306,7 @@ def cpu(server: Server) -> Fields:
         "used_cpu_user_children": children.ru_utime,
     }
     if threading.current_thread() is threading.main_thread():
-        main = resource.getrusage(resource.RUSAGE_THREAD)
+        main = thread_usage()
         fields |= {"used_cpu_sys_main_thread": main.ru_stime, "used_cpu_user_main_thread": main.ru_utime}
     return {name: f"{seconds:.6f}" for name, seconds in fields.items()}
 

@@ -5,19 +5,16 @@ sockets than TCP's, and where the system cannot tell. What goes between nodes, t
 
 from __future__ import annotations
 
-import socket
-import struct
 import time
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from respkv.cluster.peers import Peers
+from respkv.system import platform
 
 if TYPE_CHECKING:
     from respkv.server.clients.connection import Connection
 
-_BYTES_ACKED: Final = 120  # where struct tcp_info has tcpi_bytes_acked and, behind it, tcpi_bytes_received
-_TCP_INFO_BYTES: Final = 136
 _FRESH_S: Final = 1.0
 
 Bytes = tuple[int, int]
@@ -35,15 +32,6 @@ class Flow(NamedTuple):
 _NOTHING: Final = Flow(0, 0, 0, 0)
 
 
-def bytes_of(sock: Any) -> Bytes:
-    """(received, sent) of one connected socket."""
-    try:
-        return struct.unpack_from("QQ", sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES),
-                                  _BYTES_ACKED)[::-1]  # fmt: skip
-    except (OSError, struct.error, AttributeError):
-        return 0, 0
-
-
 class Traffic:
     """All clients and links of a node, those that are gone included."""
 
@@ -58,7 +46,7 @@ class Traffic:
 
     def gone(self, sock: Any) -> None:
         """A client's connection has ended."""
-        self._gone = _sum([self._gone, bytes_of(sock)])
+        self._gone = _sum([self._gone, platform.tcp_bytes(sock)])
 
     def total(self) -> Flow:
         """Bytes since the start, or the last `reset`; read anew at most once a second."""
@@ -70,7 +58,7 @@ class Traffic:
 
     def _read(self) -> Flow:
         counts = self._peers.counts
-        clients = _sum([self._gone, *(bytes_of(connection.socket) for connection in self._clients.values())])
+        clients = _sum([self._gone, *(platform.tcp_bytes(connection.socket) for connection in self._clients.values())])
         return Flow(*clients, counts.received_bytes, counts.sent_bytes)
 
     @property

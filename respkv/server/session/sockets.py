@@ -7,6 +7,8 @@ import os
 import socket
 from typing import Any, Final
 
+from respkv.system import platform
+
 _KEEPIDLE_S_MAX: Final = 32_767  # more is an error of the system's
 
 
@@ -22,10 +24,7 @@ def keep_alive(sock: Any, seconds: int) -> None:
         return
     if seconds:
         seconds = min(seconds, _KEEPIDLE_S_MAX)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, seconds)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, max(1, seconds // 3))
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3)
+        platform.set_keepalive(sock, seconds, interval_s=max(1, seconds // 3), probes=3)
 
 
 def hang_up(sock: Any, how: int = socket.SHUT_RDWR) -> None:

@@ -1,0 +1,1 @@
+"""The operating system interface: platform calls, cgroups, signals, child processes and threads."""

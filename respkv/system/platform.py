@@ -1,0 +1,190 @@
+"""Every call that is specific to Linux, each with a fallback for systems that lack it, such as macOS.
+
+Other modules use portable POSIX calls only. A fallback keeps results correct and writes durable; it may lose an
+optimization or a statistic. Each docstring states its fallback.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import os
+import resource
+import socket
+import struct
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+PROC: Final = Path("/proc")
+_PR_SET_THP_DISABLE: Final = 41
+_TCP_INFO_BYTES: Final = 136
+_TCP_INFO_BYTES_ACKED: Final = 120  # offset in struct tcp_info; bytes_received follows it
+_TCP_LISTEN: Final = "0A"  # the state column of /proc/net/tcp
+_DARWIN_OPEN_MAX: Final = 10_240
+
+# -- time
+
+monotonic_s: Final[Callable[[], float]] = partial(
+    time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+)
+"""Reads a monotonic clock that keeps running while the machine is suspended: CLOCK_BOOTTIME, else CLOCK_MONOTONIC,
+which has that property on macOS."""
+
+
+# -- files
+
+
+def sync_data(fd: int) -> None:
+    """Makes a file's data durable with fdatasync, else with `sync_all`. Raises OSError."""
+    if hasattr(os, "fdatasync"):
+        os.fdatasync(fd)
+    else:
+        sync_all(fd)
+
+
+def sync_all(fd: int) -> None:
+    """Makes a file or directory durable, including its metadata. Raises OSError.
+
+    Uses F_FULLFSYNC where it exists, because fsync on macOS does not flush the drive's cache.
+    """
+    if hasattr(fcntl, "F_FULLFSYNC"):
+        fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
+    else:
+        os.fsync(fd)
+
+
+def allocate(fd: int, size_bytes: int) -> None:
+    """Reserves disk blocks for the first `size_bytes` of a file. The fallback only extends the file. Raises OSError."""
+    if hasattr(os, "posix_fallocate"):
+        os.posix_fallocate(fd, 0, size_bytes)
+    elif os.fstat(fd).st_size < size_bytes:
+        os.ftruncate(fd, size_bytes)
+
+
+def prefetch(fd: int, offset: int, size_bytes: int) -> None:
+    """Asks the kernel to read part of a file into the page cache. The fallback does nothing."""
+    if hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(fd, offset, size_bytes, os.POSIX_FADV_WILLNEED)
+
+
+def is_open_elsewhere(fd: int) -> bool:
+    """Whether any process has opened the file of `fd` another time. The fallback assumes so."""
+    try:
+        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_WRLCK)  # a write lease is granted only to the sole opener
+        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+    except (OSError, AttributeError):
+        return True
+    return False
+
+
+def path_of(fd: int) -> str | None:
+    """The path of an open file, or None without /proc."""
+    try:
+        return str((PROC / "self/fd" / str(fd)).readlink())
+    except OSError:
+        return None
+
+
+def raise_descriptor_limit(wanted: int) -> int:
+    """Raises the soft limit on open files toward `wanted`, and returns the limit that is then in force.
+
+    macOS reports no hard limit, yet may refuse a soft limit above OPEN_MAX.
+    """
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = wanted if hard == resource.RLIM_INFINITY else min(hard, wanted)
+    for limit in (wanted, min(wanted, _DARWIN_OPEN_MAX)):
+        if soft < limit:
+            with suppress(ValueError, OSError):
+                resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+                soft = limit
+    return soft
+
+
+# -- sockets
+
+
+def set_keepalive(sock: Any, idle_s: int, interval_s: int, probes: int) -> None:
+    """Turns TCP keepalive on. macOS calls TCP_KEEPIDLE TCP_KEEPALIVE; a missing option keeps its system default."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"
+    for name, value in ((idle, idle_s), ("TCP_KEEPINTVL", interval_s), ("TCP_KEEPCNT", probes)):
+        if hasattr(socket, name):
+            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def cork(sock: Any) -> None:
+    """Holds back partial TCP segments, so that the last data and the FIN travel together. The fallback does nothing."""
+    with suppress(OSError, AttributeError):
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
+
+
+def tcp_bytes(sock: Any) -> tuple[int, int]:
+    """The bytes that a connected TCP socket has received and sent; zeros for other sockets and without TCP_INFO."""
+    try:
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
+        sent, received = struct.unpack_from("QQ", info, _TCP_INFO_BYTES_ACKED)
+    except (OSError, struct.error, AttributeError):
+        return 0, 0
+    return received, sent
+
+
+def has_listener(port: int) -> bool:
+    """Whether any process listens on a TCP port. Without /proc it assumes so."""
+    try:
+        tables = [file.read_text() for file in (PROC / "self/net").glob("tcp*")]
+    except OSError:
+        return True
+    rows = [row.split() for table in tables for row in table.splitlines()[1:]]
+    return not rows or any(int(row[1].rpartition(":")[2], 16) == port and row[3] == _TCP_LISTEN for row in rows)
+
+
+# -- processes and memory
+
+
+def command_line(pid: int) -> list[str] | None:
+    """The arguments of a process, or None if /proc does not show them."""
+    try:
+        return os.fsdecode((PROC / str(pid) / "cmdline").read_bytes()).rstrip("\0").split("\0")
+    except OSError:
+        return None
+
+
+def thread_usage() -> resource.struct_rusage:
+    """The resource usage of the calling thread. The fallback is that of the whole process."""
+    return resource.getrusage(getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF))
+
+
+def peak_resident_bytes() -> int:
+    """The largest resident set size that this process has had."""
+    unit_bytes = 1 if sys.platform == "darwin" else 1024
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes
+
+
+def resident_bytes() -> tuple[int, int]:
+    """The resident set size of this process, and the file-backed part of it. Without /proc: the peak size and zero."""
+    try:
+        words = (PROC / "self/statm").read_text(encoding="ascii").split()
+    except OSError:
+        return peak_resident_bytes(), 0
+    page_bytes = resource.getpagesize()
+    return int(words[1]) * page_bytes, int(words[2]) * page_bytes
+
+
+def trim_heap() -> None:
+    """Returns the C allocator's free memory to the system (glibc's malloc_trim). The fallback does nothing.
+
+    It takes 0.1 to 0.2 ms per MiB and blocks large allocations meanwhile, so call it on a thread when the node is idle.
+    """
+    with suppress(OSError, AttributeError):
+        ctypes.CDLL(None).malloc_trim(0)
+
+
+def disable_huge_pages() -> None:
+    """Turns transparent huge pages off for this process and its children. The fallback does nothing."""
+    with suppress(OSError, AttributeError):
+        ctypes.CDLL(None).prctl(_PR_SET_THP_DISABLE, 1, 0, 0, 0)

@@ -1,0 +1,43 @@
+"""How much memory a process may use under the cgroup layouts of common container runtimes."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from respkv.server.host.memory import usable_bytes
+
+V2 = "31 23 0:27 {root} {tmp}/cg rw,nosuid - cgroup2 cgroup rw,nsdelegate\n"
+
+
+def lay_out(tmp: Path, cgroup: str, mountinfo: str, files: dict[str, str], root: str = "/") -> None:
+    (tmp / "cgroup").write_text(cgroup)
+    (tmp / "mountinfo").write_text(mountinfo.format(root=root, tmp=tmp))
+    for name, text in files.items():
+        file = tmp / "cg" / name
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text + "\n")
+
+
+MACHINE_BYTES = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+V1_MEMORY = "36 32 0:33 / {tmp}/cg rw,relatime - cgroup cgroup rw,memory\n"
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "mountinfo", "files", "wanted"),
+    [
+        ("0::/pod/box\n", V2, {"pod/memory.max": "1048576", "pod/box/memory.max": "max"}, 1 << 20),
+        ("0::/pod/box\n", V2, {"pod/memory.max": "2097152", "pod/box/memory.max": "1048576"}, 1 << 20),
+        ("0::/\n", V2, {"memory.max": "max"}, MACHINE_BYTES),
+        ("0::/\n", V2, {}, MACHINE_BYTES),
+        ("5:memory:/\n0::/\n", V1_MEMORY, {"memory.limit_in_bytes": "1048576"}, 1 << 20),
+        ("5:memory:/\n0::/\n", V1_MEMORY, {"memory.limit_in_bytes": "9223372036854771712"}, MACHINE_BYTES),
+    ],
+)
+def test_memory_is_what_the_tightest_group_allows(
+    cgroup: str, mountinfo: str, files: dict[str, str], wanted: int, tmp_path: Path
+) -> None:
+    lay_out(tmp_path, cgroup, mountinfo, files)
+    assert usable_bytes(tmp_path) == wanted
