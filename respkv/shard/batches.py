@@ -49,6 +49,10 @@ class Caller:
         """The reply of the command that was registered with `token`."""
         raise NotImplementedError
 
+    def fail_command(self, token: int, error: RespError) -> None:
+        """The command that was registered with `token` gets no reply from the shard: it was refused or timed out."""
+        self.put(token, error)
+
     def prepared(self, token: int, value: Reply, check: Callable[[], None]) -> Reply:
         """`value`, for `put`, which may be long: what takes time is done now, and `check` is called now and then."""
         return value
@@ -156,7 +160,7 @@ class ClientBatch:
 
     def fail(self, error: RespError) -> None:
         for caller, token in self.sinks:
-            caller.put(token, error)
+            caller.fail_command(token, error)
         for caller in self.callers:
             caller.fail(self.ok, error)
             finish(caller)

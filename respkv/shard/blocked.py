@@ -73,9 +73,11 @@ class _Question(Caller):
     def put(self, token: int, value: Any) -> None:
         self._reply = value
 
-    def fail(self, ok: bytes, error: RespError) -> None:
-        """Nobody has answered."""
+    def fail_command(self, token: int, error: RespError) -> None:
         self._error = error
+
+    def fail(self, ok: bytes, error: RespError) -> None:
+        """Plain SETs of other callers can fail while this command stays in the batch and is executed."""
 
     def done(self) -> None:
         if self._error is None:

@@ -26,11 +26,19 @@ SYSTEM_OP: Final = b"\0system"
 REFUSED_OP: Final = b"\0refused"
 """`REFUSED_OP, error`: in the place of a command that is not to be run again."""
 VERSION_DIGITS_MAX: Final = 18
+_WRAPPER_WORDS: Final = {BY_OP: 2, AS_OP: 2, BLOCK_OP: 5}
 
 
 def system_op(name: bytes, known: int, record: SystemRecord) -> list[bytes]:
     """The command that makes `record` of a system record of version `known`."""
     return [SYSTEM_OP, name, b"%d" % known, b"%d" % record.version, record.content]
+
+
+def unwrapped(args: list[bytes]) -> list[bytes]:
+    """The command inside any `BY_OP`, `AS_OP` and `BLOCK_OP` wrappers."""
+    while (words := _WRAPPER_WORDS.get(args[0])) is not None:
+        args = args[words:]
+    return args
 
 
 def can_run(args: list[bytes]) -> bool:

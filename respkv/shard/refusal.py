@@ -12,7 +12,9 @@ from typing import NamedTuple
 from respkv.commands.table import COMMANDS, Growth
 from respkv.reply import RespError
 from respkv.shard.batches import ClientBatch, Sink
-from respkv.shard.runs import Ops, Run, command_of
+from respkv.shard.lines import WITHDRAW_OP
+from respkv.shard.operations import unwrapped
+from respkv.shard.runs import Ops, Run
 from respkv.shard.transaction import EXEC_OP, WATCH_OP, transaction_of
 
 
@@ -30,13 +32,13 @@ def strictest(refusals: Iterable[Refusal | None]) -> Refusal | None:
 
 def growth_of(args: list[bytes]) -> Growth:
     """Of a command as a batch holds it. A transaction grows as its worst command does."""
-    args = command_of(args)[1]
+    args = unwrapped(args)
     if args[0] == EXEC_OP:
         return max(map(growth_of, transaction_of(args).commands), default=Growth.NONE)
     spec = COMMANDS.get(args[0])
     if spec is not None:
         return spec.growth
-    return Growth.NONE if args[0] == WATCH_OP else Growth.FEW_BYTES  # removals, and the few users
+    return Growth.NONE if args[0] in (WATCH_OP, WITHDRAW_OP) else Growth.FEW_BYTES  # removals, and the few users
 
 
 def growth_of_runs(runs: Iterable[Run]) -> Growth:
@@ -69,7 +71,7 @@ def reduce(batch: ClientBatch, error: RespError) -> bool:
     if not runs:
         return False
     for caller, token in refused:
-        caller.put(token, error)
+        caller.fail_command(token, error)
     if worst is Growth.ADDS:  # as plain SETs do
         for caller in batch.callers:
             caller.fail(batch.ok, error)

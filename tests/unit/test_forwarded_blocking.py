@@ -1,0 +1,82 @@
+"""Blocking commands in a forwarded batch that the leader refuses because its disk is full."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+import respkv.server.commands  # noqa: F401 - fills the command table
+from respkv import errors
+from respkv.commands.table import Growth
+from respkv.reply import NULL_ARRAY
+from respkv.shard.batches import Gathering, Nobody
+from respkv.shard.blocked import Blocked
+from respkv.shard.lines import BLOCK_OP, WAITING, WITHDRAW_OP
+from respkv.shard.refusal import growth_of, reduce
+from respkv.shard.runs import AS_OP, sent_by
+from respkv.shard.transaction import exec_args
+
+FULL = errors.misconf("no room")
+BRPOP = [b"BRPOP", b"jobs", b"1"]
+EVAL = [b"EVAL", b"return 1", b"0"]
+
+
+class Follower(Gathering):
+    """Collects the commands that a follower would forward."""
+
+    machine = None
+
+    def __init__(self) -> None:
+        super().__init__(lambda: 0.0)
+        self.replies: list[Any] = []
+        self.blocked = Blocked(self, "n2")  # type: ignore[arg-type]
+
+    def begun(self) -> None: ...
+
+
+def test_a_blocking_command_that_is_refused_gets_the_error_and_the_rest_of_its_batch_runs() -> None:
+    follower = Follower()
+    follower.blocked.block(None, 0, BRPOP, follower.replies.append)
+    for _ in range(2):  # the blocking command, then its withdrawal
+        follower.write(Nobody(), 0, EVAL)
+        batch = follower.seal()
+        reduce(batch, FULL)
+        batch.applied([None] * len(batch.sinks))
+    assert follower.replies == [FULL]
+    assert not follower.blocked
+
+
+def test_a_pop_that_stays_in_the_batch_delivers_its_element_although_a_set_was_refused() -> None:
+    follower = Follower()
+    follower.blocked.block(None, 0, BRPOP, follower.replies.append)
+    follower.write(Nobody(), 0, [b"INCR", b"counter"])
+    batch = follower.seal()
+    assert reduce(batch, FULL)
+    batch.applied([[b"jobs", b"job"]])
+    assert follower.replies == [[b"jobs", b"job"]]
+
+
+def test_a_waiting_client_times_out_with_nil_while_the_disk_is_full() -> None:
+    follower = Follower()
+    client = follower.blocked.block(None, 0, BRPOP, follower.replies.append)
+    follower.seal().applied([[WAITING, 1, *BRPOP]])
+    follower.blocked.give_up(client, NULL_ARRAY)
+    follower.write(Nobody(), 0, [b"DEL", b"key"])
+    batch = follower.seal()
+    assert reduce(batch, FULL)
+    batch.applied([None])
+    assert follower.replies == [NULL_ARRAY]
+
+
+@pytest.mark.parametrize(
+    ("args", "growth"),
+    [
+        ([WITHDRAW_OP, b"n2", b"1", b"1"], Growth.NONE),
+        ([BLOCK_OP, b"n2", b"1", b"0", b"-1", b"XREAD", b"BLOCK", b"0", b"STREAMS", b"s", b"$"], Growth.NONE),
+        ([BLOCK_OP, b"n2", b"1", b"0", b"-1", *sent_by(1, b"", [b"BRPOPLPUSH", b"a", b"b", b"0"])], Growth.ADDS),
+        ([AS_OP, b"alice", *exec_args([], [EVAL, [b"SET", b"k", b"v"]])], Growth.ADDS),
+    ],
+)
+def test_a_wrapped_command_needs_the_room_of_the_command_inside(args: list[bytes], growth: Growth) -> None:
+    assert growth_of(args) is growth
