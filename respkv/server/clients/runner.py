@@ -131,7 +131,7 @@ class Runner:
                     commands += parsed
                 else:  # in order: a PUBLISH must not overtake a SUBSCRIBE
                     others.append((connection, parsed, len(chunk)))
-                    in_order = in_order or (bool(parsed) and parsed[-1][0] in waiting_commands())
+                    in_order = in_order or (bool(parsed) and parsed[-1][0].upper() in waiting_commands())
             if lone:
                 self._run_lone(lone, commands, began_at)
             for connection, parsed, size in others:

@@ -165,7 +165,7 @@ def dispatch(connection: Connection, burst: Burst, args: list[bytes]) -> bool:
     was taken, this command is the first of that.
     """
     session = connection.session
-    if burst.replies and args[0] in waiting_commands():
+    if burst.replies and args[0].upper() in waiting_commands():
         return False  # the replies before it are not to wait with it
     if connection.dispatch_reasons:
         muted = session.muted
