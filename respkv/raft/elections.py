@@ -26,6 +26,7 @@ class Elections:
         prevotes: the term that this replica asks about and who would vote for it, while it asks.
         stands: whether this replica may become the leader as far as its node is concerned.
         aside: the others that may not. It lasts as long as the link to them.
+        transferred_term: the latest term whose leader is known to have transferred its leadership; -1 if none.
     """
 
     def __init__(self, shard: int, core: Core, others: list[str], send: Callable[[str, Message], None]) -> None:
@@ -33,6 +34,7 @@ class Elections:
         self.prevotes: tuple[int, set[str]] | None = None
         self.stands = True
         self.aside: set[str] = set()
+        self.transferred_term = -1
         self._shard = shard
         self._core = core
         self._send = send
@@ -116,6 +118,7 @@ class Elections:
         may_stand = core.votes and self.stands
         if message[2] == core.term and core.leader_id == name and not core.leader and may_stand:
             self._forced_term, self._giver = core.term + 1, name
+            self.transferred_term = core.term
             self._campaign()
 
     def stand_aside(self) -> None:
@@ -140,6 +143,8 @@ class Elections:
 
     def on_vote(self, name: str, message: Message) -> None:
         _, _, term, last_index, last_term, forced = message
+        if forced:
+            self.transferred_term = max(self.transferred_term, term - 1)
         if (forced or not self._sticky) and self._core.votes:
             request = {"type": "request_vote", "term": term, "last_log_index": last_index, "last_log_term": last_term}
             self._core.take(name, request)

@@ -35,6 +35,10 @@ class Leadership:
         group = self._group
         return group is not None and group.leader and term in (-1, group.term)
 
+    def was_transferred(self, term: int) -> bool:
+        """Whether the leader of `term` is known to have transferred its leadership, as opposed to having failed."""
+        return self._group is not None and self._group.elections.transferred_term == term
+
     def no_leader_at(self, name: str) -> None:
         """Node `name` cannot be asked, or does not know who leads: a node without a replica tries the next one."""
         if self._group is None and self._hint == name:

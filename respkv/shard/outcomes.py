@@ -135,9 +135,12 @@ class Outcomes:
             batch = self.forwards.pop(request)
             if batch.only_target_knows:
                 self._fail_unknown(batch)
-            else:
+                continue
+            # A leader that transferred its leadership did not hang. It refuses the batch, but that message travels on
+            # another link than the new leader's first entry and can arrive after it.
+            if not self._leadership.was_transferred(batch.term):
                 spare_next_leader(batch)
-                lost.append(batch)
+            lost.append(batch)
         self.leader_lost(lost)
 
     def leader_lost(self, batches: list[ClientBatch]) -> None:
