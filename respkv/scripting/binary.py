@@ -18,13 +18,17 @@ _WORD: Final = (1 << 32) - 1
 _LONG: Final = (1 << 64) - 1
 _INTEGER_BYTES_MAX: Final = 32
 _ALIGN_MAX: Final = 8
+_ROUNDING_BIAS: Final = float(2**52 + 2**51)
 
 # --- bit: numbers of 32 bits, the results signed
 
 
 def _bits(name: str, args: tuple[Any, ...], at: int) -> int:
-    number = number_of(name, args, at)
-    return round(number) & _WORD if abs(number) < 1 << 53 else 0
+    """Converts an argument as LuaBitOp does: the low 32 bits of the double after adding `_ROUNDING_BIAS`.
+
+    Below 2**51 that is the rounded number modulo 2**32. Larger numbers lose low bits, and scripts depend on which.
+    """
+    return int.from_bytes(struct.pack("<d", number_of(name, args, at) + _ROUNDING_BIAS)[:4], "little")
 
 
 def _signed(bits: int) -> int:

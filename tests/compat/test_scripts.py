@@ -48,6 +48,33 @@ def test_replies_are_those_of_redis(ports: tuple[int, int], group: str, protocol
     assert not different, "\n".join(different)
 
 
+BIT_OPERANDS = """{
+    16777619 * 2166136261, 2^51 - 1, 2^51, 2^51 + 1, 2^51 + 3, 2^52 + 1, 2^53 - 1, 2^53 + 2, 2^63, 2^64, 2^84 + 2^40,
+    1e15 + 0.5, 1e18, 1e300, 2^31, 2^32 - 0.5, 2^32 + 1, 0, 0.5, 1.5, 2.5, 0.49999, 33, 1e-300, 1 / 0, 0 / 0,
+}"""
+
+
+@pytest.mark.parametrize(
+    "call",
+    [f"{name}(x)" for name in ("tobit", "bnot", "bswap", "tohex")]
+    + [f"{name}(x, y)" for name in ("band", "bor", "bxor", "lshift", "rshift", "arshift", "rol", "ror")]
+    + ["tohex(x, y % 19 - 9)", "band(tostring(x), -1)"],
+)
+def test_bit_operations_convert_any_number_as_redis_does(ports: tuple[int, int], call: str) -> None:
+    script = f"""
+        local numbers, results = {{}}, {{}}
+        for _, n in ipairs({BIT_OPERANDS}) do table.insert(numbers, n) table.insert(numbers, -n) end
+        for _, x in ipairs(numbers) do
+            for _, y in ipairs(numbers) do table.insert(results, bit.{call}) end
+        end
+        return results
+    """
+    with Wire(ports[0]) as real, Wire(ports[1]) as ours:
+        expected, found = (wire([b"EVAL", script.encode(), b"0"]) for wire in (real, ours))
+    assert isinstance(expected, list)
+    assert found == expected
+
+
 def test_libraries_move_between_redis_and_respkv(ports: tuple[int, int]) -> None:
     library = b"#!lua name=%b\nredis.register_function('%b', function(keys, args) return args[1] end)" + b" " * 500
     codes = [library % (name, name) for name in (b"one", b"two")]
