@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -23,6 +23,10 @@ if TYPE_CHECKING:
 
 class Surroundings(Protocol):
     """What scripts need of the server around their shard."""
+
+    @property
+    def renamed(self) -> Mapping[bytes, bytes]:
+        """`rename-command`: the original command for each lower-case name; empty if the name is disabled."""
 
     def has(self, keys: Sequence[bytes]) -> bool:
         """Whether all of them are on this shard."""
@@ -51,6 +55,10 @@ class Surroundings(Protocol):
 
 class Alone:
     """Where there is no server."""
+
+    @property
+    def renamed(self) -> Mapping[bytes, bytes]:
+        return {}
 
     def has(self, keys: Sequence[bytes]) -> bool:
         return True
@@ -113,6 +121,7 @@ class Script:
         self._is_free = self._user is None and refusal is None and not reads  # to call what it likes
         self._plain = _plain() if self._is_free else frozenset()
         self._surroundings = scripts.surroundings
+        self._renamed = scripts.surroundings.renamed
         self._run_command = scripts.run_command
 
     def check(self) -> None:
@@ -124,6 +133,8 @@ class Script:
             raise Ended(RespError(f"ERR Error running script: Script killed by user with {kind} KILL."))
 
     def call(self, words: list[bytes]) -> Reply:
+        if self._renamed:
+            self._restore_name(words)
         surroundings, written = self._surroundings, words[0]
         words[0] = written.upper()
         spec = COMMANDS.get(words[0])
@@ -150,6 +161,10 @@ class Script:
         if type(reply) is RespError:
             surroundings.failed(spec, reply, ran=True)
         return reply
+
+    def _restore_name(self, words: list[bytes]) -> None:
+        """Undoes `rename-command` in place. A disabled name becomes the empty name, which no command has."""
+        words[0] = self._renamed.get(words[0].lower(), words[0])
 
     def _keep_to_slot(self, keys: Sequence[bytes]) -> None:
         """Raises RespError for keys that a command or a script may not name together in Redis Cluster."""
@@ -198,6 +213,7 @@ class Script:
             self._refusal = None
 
     def allows(self, words: list[bytes]) -> bool:
+        self._restore_name(words)
         try:
             spec = resolve(words)
         except RespError:

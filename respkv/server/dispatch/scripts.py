@@ -32,6 +32,7 @@ class Surroundings:
     """Those of one shard: see `respkv.shard.script_calls`."""
 
     def __init__(self, server: Server, shard: int) -> None:
+        self.renamed = server.renamed
         self._server = server
         self._shard = shard
         self._timekeeper = server.timekeeper

@@ -1,7 +1,7 @@
 """`rename-command`: commands under another name, or under none at all.
 
-A client calls such a command by its new name alone; everything inside, ACL rules and what COMMAND tells too, goes by
-the original one.
+Clients and scripts can call such a command only by its new name. Everything else, including ACL rules and the replies
+of COMMAND, uses the original name. A script uses the names configured on the node that executes it: its shard's leader.
 """
 
 from __future__ import annotations
