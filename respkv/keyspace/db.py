@@ -11,7 +11,6 @@ A slot is a bucket of the storage.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from copy import copy
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
@@ -110,10 +109,7 @@ class Db:
         """Another one on the same state, to read from it while commands are being run on this one."""
         reader = Db(self.cask, self.deadlines)
         reader.ahead_ms, reader.encodings = self.ahead_ms, self.encodings
-        reader.idle, reader.usage, reader._raws = self.idle, self.usage, self._raws
-        if self.observer is not None:
-            reader.observer = copy(self.observer)
-            reader.observer.clear()
+        reader.idle, reader._raws = self.idle, self._raws
         return reader
 
     # --- databases
@@ -149,16 +145,23 @@ class Db:
         self._batch = self._source = self._changes.batch
 
     def end(self) -> Changes:
-        """Ends the run, and returns what it has written. Reads see the applied state again."""
-        changes, self._changes = self._changes, None
-        self._batch, self._source = None, self.cask
-        assert changes is not None
+        """Ends the run, and returns what it has written. Reads see the applied state again.
+
+        Encoding large collections may suspend the run. If this raises, the caller must call `forget_run`.
+        """
+        changes = self._writing()
         self.pages.finish(changes.batch)
+        self._leave_run()
         return changes
 
     def forget_run(self) -> None:
-        """The last run has come to nothing, or its entry will be applied as any other leader's."""
+        """Drops the in-memory changes of the current or last run: it gets no entry, or its entry is applied from the
+        log like another leader's. Never suspends."""
+        self._leave_run()
         self.pages.forget()
+
+    def _leave_run(self) -> None:
+        self._changes, self._batch, self._source = None, None, self.cask
 
     def append(self, index: int, term: int, now_ms: int, columns: Columns, changes: Changes | None = None) -> None:
         """Appends what entry `index` holds."""

@@ -40,7 +40,7 @@ log = structlog.get_logger()
 
 LONG_RUN_S: Final = 0.05
 """The next run takes what is left then, so that heartbeats leave in between."""
-_NIL_IF_ABSENT: Final = frozenset((b"GET", b"MGET"))
+_NIL_IF_ABSENT: Final = frozenset(("get", "mget"))
 _REMOVALS: Final = {EXPIRE_OP: expire_keys, EVICT_OP: evict_keys, SWEEP_OP: remove_orphans}
 
 
@@ -112,6 +112,32 @@ class Executor:
         db.ready.clear()
         machine.lines.take_back()
         try:
+            self._execute(runs, body, result, may_stop)
+            result.changes = db.end()  # may be suspended and abandoned, like a command
+        except BaseException:
+            self.discard_run()
+            raise
+        finally:  # nothing here may be suspended
+            result.served = machine.lines.take_served()
+            if observer is not None:
+                result.observed = observer.take()
+            self._counts = machine
+        result.hits += result.changes.hits
+        result.misses += result.changes.misses
+        return result
+
+    def discard_run(self) -> None:
+        """Undoes what the current or last run changed in memory, because it gets no log entry. Never suspends."""
+        self.scripts.let_go()
+        self._db.forget_run()
+        self._machine.lines.take_back()
+
+    def _execute(
+        self, runs: Iterable[Run], body: Sequence[memoryview], result: Result, may_stop: Callable[[int], bool]
+    ) -> None:
+        """Executes `runs` and adds their replies to `result`. Raises as `run` does."""
+        db = self._db
+        try:
             values, until = values_of(runs, body), time.perf_counter() + LONG_RUN_S
             for run in runs:
                 if isinstance(run, Puts):
@@ -121,23 +147,12 @@ class Executor:
                 elif self._run_all(run.commands, result, until, may_stop):
                     break
                 if db.ready:
-                    machine.lines.serve(db, self.run_command)
+                    self._machine.lines.serve(db, self.run_command)
         except BaseException as fault:
-            self.scripts.let_go()
-            db.forget_run()
             failure = _failure(fault, runs, len(result.replies))
             if failure is None:
                 raise
             raise failure from fault
-        finally:
-            result.changes = db.end()
-            result.served = machine.lines.take_served()
-            if observer is not None:
-                result.observed = observer.take()
-            result.hits += result.changes.hits
-            result.misses += result.changes.misses
-            self._counts = machine
-        return result
 
     def _run_all(
         self, commands: list[list[bytes]], result: Result, until: float, may_stop: Callable[[int], bool]
@@ -145,7 +160,9 @@ class Executor:
         """Whether the run is to end here."""
         machine, db, context, replies = self._machine, self._db, self.context, result.replies
         if db.usage is not None and db.usage.lfu:
-            db.when_applied(partial(db.usage.note_all, [key for args in commands for key in keys_of(args)]))
+            db.when_applied(
+                partial(db.usage.note_all, [key for args in commands for key in keys_of(args, accessed=True)])
+            )
         direct = _direct() if db.observer is None else {}
         written, ready, slow_s = db.written, db.ready, machine.slow_s
         after = time.perf_counter()
@@ -180,7 +197,7 @@ class Executor:
         if spec is None:
             return self._run_own(args, db)
         observer = db.observer
-        if args[0] not in _NIL_IF_ABSENT or (observer is not None and observer.wanted & MISS):
+        if spec.name not in _NIL_IF_ABSENT or (observer is not None and observer.wanted & MISS):
             return self._run_looking(db, spec, args) if looks(spec) else self._call(db, spec, args)
         reply = self._call(db, spec, args)
         if type(reply) is not RespError:

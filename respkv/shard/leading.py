@@ -104,6 +104,12 @@ class Leading:
         assert self._proposer.applying.machine is not None
         return self._proposer.applying.machine
 
+    @property
+    def _reader(self) -> Machine:
+        """The machine that serves reads and has the current settings while a run is suspended."""
+        assert self._proposer.machine is not None
+        return self._proposer.machine
+
     def _follow_role(self) -> None:
         """Lets go of what belongs to an earlier role or term."""
         group = self._group
@@ -223,8 +229,13 @@ class Leading:
             self._running = batches
             self._tell_at = self._proposer.now() + TELL_AFTER_S
             self._group.elections.ask_patience(PATIENCE_S)
-            self._proposer.machine = self._machine.reader()
-            self._proposer.wake()
+            self._proposer.read_from(self._machine.reader())
+            self._on_suspended()
+
+    def _on_suspended(self) -> None:
+        """Shows the script that is running now to SCRIPT KILL and FUNCTION STATS; a run may hold several."""
+        self._reader.scripts.running = self._machine.scripts.running
+        self._proposer.wake()
 
     def _is_awaited(self, batch: ClientBatch) -> bool:
         """Whether plain SETs write a key for which somebody waits: XREADGROUP is to hear that its stream is gone."""
@@ -240,6 +251,7 @@ class Leading:
         try:
             index, columns = _propose_changes(self._group, now_ms, origins, result.changes)
         except Damaged:  # a string changed in part has to be read whole: in the next run its command meets that
+            self._machine.discard_run()
             self._machine.db.patches = False
             self._outcomes.queue = batches + self._outcomes.queue
             self._proposer.wake()
@@ -260,7 +272,7 @@ class Leading:
     def _resume(self) -> bool:
         """Goes on with the run that is suspended, and returns whether it has come to its end."""
         if not self._machine.suspender.resume():
-            self._proposer.wake()
+            self._on_suspended()
             return False
         self._end_run()
         self._outcomes.postpone(self._proposer.now() + self._proposer.timeout_s)
@@ -271,7 +283,7 @@ class Leading:
         proposer, now = self._proposer, self._proposer.now()
         if not self._running:
             return
-        script, busy_s = self._machine.scripts.running, self._machine.scripts.busy_s
+        script, busy_s = self._machine.scripts.running, self._reader.scripts.busy_s
         if script is not None and 0 < busy_s <= script.seconds:
             proposer.refuse("shard", Refusal(script.busy(), Growth.NONE))
             self._outcomes.close(proposer)
@@ -286,10 +298,9 @@ class Leading:
 
     def _end_run(self) -> None:
         """The shard's machine is read from again."""
-        machine, reader, self._running = self._machine, self._proposer.machine, []
-        assert reader is not None
-        machine.take_over(reader)
-        self._proposer.machine = machine
+        self._running = []
+        self._machine.take_over(self._reader)
+        self._proposer.read_from(self._machine)
         self._proposer.refuse("shard", None)
 
     def abandon_run(self) -> None:
@@ -298,6 +309,7 @@ class Leading:
             return
         batches = self._running
         self._machine.suspender.abandon()
+        self._machine.discard_run()  # it may have been suspended after its last command, while encoding replies
         self._end_run()
         self._outcomes.leader_lost(batches)
 

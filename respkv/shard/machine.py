@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Literal
 
 from respkv.cluster.timeofday import wall_ms
-from respkv.commands.table import Spec
+from respkv.commands.table import COMMANDS, Spec
 from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import RECORDS_BUCKET, RESERVED, SystemRecord, name_of, prefix_of
@@ -24,7 +24,7 @@ from respkv.shard import operations
 from respkv.shard.executor import Executor, Result
 from respkv.shard.lines import Lines
 from respkv.shard.long import LONG_READ_BYTES, Slices
-from respkv.shard.operations import keys_of
+from respkv.shard.operations import is_access, keys_of
 from respkv.shard.runs import command_of
 from respkv.shard.shardtime import ShardTime
 from respkv.shard.transaction import Watched
@@ -35,7 +35,6 @@ from respkv.storage.reading import LongRead
 from respkv.storage.record import LongRecord
 
 _NEVER: Final = float("inf")
-_NO_USE: Final = frozenset((b"EXISTS", b"OBJECT", b"PTTL", b"TTL", b"TYPE"))  # what looks at a key without using it
 
 
 class Machine:
@@ -66,6 +65,7 @@ class Machine:
         self._executor = executor = Executor(self)
         self._context, self.scripts = executor.context, executor.scripts
         self.run, self.count_lookups = executor.run, executor.count_lookups
+        self.discard_run = executor.discard_run
 
     def take_over(self, earlier: Machine) -> None:
         """Takes settings and counts from the shard's machine before this one."""
@@ -81,7 +81,6 @@ class Machine:
         reader = type(self)(self.cask, self._clock_ms, self.db.reader())
         reader.take_over(self)
         reader.time, reader.watches, reader.lines, reader.orphans = self.time, self.watches, self.lines, self.orphans
-        reader.scripts.running = self.scripts.running
         return reader
 
     @property
@@ -151,8 +150,8 @@ class Machine:
         self.db.now_ms = now_ms
         if result is not None and result.observed is not None:
             observer.give(result.observed)
-        elif columns.fields:
-            observer.applying(columns.keys, flushed=columns.fields[0] == CLEAR_FIELD)
+        elif columns.fields or result is not None:  # commands ran elsewhere, or before the observer was set
+            observer.applying(columns.keys, flushed=bool(columns.fields) and columns.fields[0] == CLEAR_FIELD)
         else:
             observer.putting(self.db, columns.keys)
 
@@ -179,23 +178,22 @@ class Machine:
         """The reply of a read-only command.
 
         Raises:
-            InDoubt: an entry has to answer it. Not if the reply may be `stale`.
+            InDoubt: an entry has to answer it. If the reply may be `stale`, an expired key is no reason for that.
         """
         db = self.db
         db.now_ms = self.time.now_ms()
         if not stale and self.cask.expires:
             self.require_certainty(keys_of(args))
         observer = self.db.observer
-        if not stale:
-            self.suspender.begin_read()
+        self.suspender.begin_read()
         try:
             reply = self._executor.run_command(args)
         except Ended as ended:
             reply = ended.reply
         finally:
             self.suspender.end_read()
-        if db.usage is not None and args[0] not in _NO_USE and type(reply) is not RespError:
-            db.usage.note_all(keys_of(args))
+        if db.usage is not None and type(reply) is not RespError:
+            db.usage.note_all(keys_of(args, accessed=True))
         if observer is not None and observer.events:
             misses, observer.events = observer.events, []
             observer.missed(misses)
@@ -223,7 +221,7 @@ class Machine:
             self.count_lookups(reply)
         else:
             self._count(keys, reply)
-        if db.usage is not None and args[0].upper() not in _NO_USE:
+        if db.usage is not None and is_access(spec):
             db.usage.note_all(keys)
         return reply
 
@@ -232,6 +230,11 @@ class Machine:
         `answer`."""
         self._read_as_of(now)
         return held[1] if held[0] > self.db.now_ms else False
+
+    def update_read_time(self) -> None:
+        """Sets the time for code that reads `db` directly. Inside a run (INFO in a script) the run's time stays."""
+        if self.db.batch is None:
+            self.db.now_ms = self.time.now_ms()
 
     def _read_as_of(self, now: float) -> None:
         if now != self._read_at:
@@ -262,7 +265,7 @@ class Machine:
     def long_value(self, args: list[bytes]) -> LongRead | None:
         """The value for a GET, to be read piece by piece; None if it is not that long, or for another command."""
         database, args = command_of(args)
-        if args[0] != b"GET" or len(args) != 2:
+        if len(args) != 2 or COMMANDS.get(args[0]) is not COMMANDS[b"GET"]:
             return None
         key = prefix_of(database) + args[1]
         found = self.cask.read_long(key, self.cask.bucket_of(key), LONG_READ_BYTES)

@@ -26,6 +26,7 @@ SYSTEM_OP: Final = b"\0system"
 REFUSED_OP: Final = b"\0refused"
 """`REFUSED_OP, error`: in the place of a command that is not to be run again."""
 VERSION_DIGITS_MAX: Final = 18
+_INSPECTING: Final = frozenset(("exists", "expiretime", "object", "pexpiretime", "pttl", "ttl", "type"))
 _WRAPPER_WORDS: Final = {BY_OP: 2, AS_OP: 2, BLOCK_OP: 5}
 
 
@@ -78,19 +79,26 @@ def can_read(args: list[bytes]) -> bool:
     return args[0] in COMMANDS and spec.kind == "data" and spec.is_readonly
 
 
-def keys_of(args: list[bytes]) -> Sequence[bytes]:
-    """The stored keys that a command names."""
+def keys_of(args: list[bytes], *, accessed: bool = False) -> Sequence[bytes]:
+    """The stored keys that a command names. `accessed`: only those that count as accessed for LRU and LFU."""
     if args[0] == BY_OP:
         prefix = prefix_of(database_of(args[1]))
-        return [prefix + key for key in keys_of(args[2:])]
+        return [prefix + key for key in keys_of(args[2:], accessed=accessed)]
     if args[0] == WATCH_OP:
         return args[1:]
     if args[0] == EXEC_OP:
-        return [key for command in transaction_of(args).commands for key in keys_of(command)]
+        return [key for command in transaction_of(args).commands for key in keys_of(command, accessed=accessed)]
     try:
-        return spec_keys(resolve(args), args)
+        spec = resolve(args)
     except RespError:  # it is the shard's own, or will be refused
         return ()
+    return () if accessed and not is_access(spec) else spec_keys(spec, args)
+
+
+@cache
+def is_access(spec: Spec) -> bool:
+    """Whether the command counts as an access to its keys for LRU and LFU. Those that only inspect a key do not."""
+    return spec.name.partition("|")[0] not in _INSPECTING
 
 
 @cache

@@ -21,10 +21,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from copy import copy
 from typing import Any, Literal
 
 from respkv.cluster.topology import Shard
 from respkv.keyspace.events import Observer
+from respkv.keyspace.usage import Usage
 from respkv.raft.group import Clock, Group
 from respkv.reply import RespError
 from respkv.shard.applying import Applying
@@ -49,6 +51,8 @@ EXPIRED_MAX = 4096  # if there are always more
 
 GetPlain = Callable[[int, bytes], bytes | Literal[False] | None]
 Resource = Literal["disk", "files", "memory", "shard"]
+
+_NO_CACHE = ReadCache(0)
 
 
 class _NoLease:
@@ -121,6 +125,7 @@ class Proposer(Gathering):
         self.requests = Requests(self)
         self.lease: Group | _NoLease = group or _NoLease()
         self._observer: Observer | None = None
+        self._usage: Usage | None = None
         self.use(machine)
         self.refusal: Refusal | None = None
         self.want: Refusal | None = None  # without that for a long command: scripts behind it, in the same run, go on
@@ -139,27 +144,46 @@ class Proposer(Gathering):
 
     def use(self, machine: Machine | None) -> None:
         """The state to read from and to apply to (None: this node holds no replica)."""
-        self.machine = self.applying.machine = machine
-        if machine is None:
-            self.read_by(_not_here)
-        else:
-            machine.db.observer = self._observer
-            self.read_by(machine.get_plain, machine.cache)
+        self.applying.machine = machine
+        self._avoids_plain_reads = False
+        self.read_from(machine)
 
-    def read_by(self, get_plain: GetPlain, cache: ReadCache | None = None) -> None:
-        """Sets how plain values are read, and the cache of those that need not be read (`at_hand`)."""
-        self.get_plain = get_plain
-        self.at_hand = (ReadCache(0) if cache is None else cache).at_hand
+    def read_from(self, machine: Machine | None) -> None:
+        """Sets `machine`, the one that serves reads and receives changes of settings.
+
+        While a run is suspended this is a `Machine.reader`, so the run keeps the settings with which it began.
+        """
+        self.machine = machine
+        self.get_plain: GetPlain = _not_here
+        self.at_hand = _NO_CACHE.at_hand
+        if machine is None:
+            return
+        observer, usage = self._observer, self._usage
+        if observer is not None and machine is not self.applying.machine:  # the original holds the run's events
+            observer = copy(observer)
+            observer.clear()
+        machine.db.observer, machine.db.usage = observer, usage
+        if self._avoids_plain_reads:
+            return
+        if usage is None:
+            self.get_plain, self.at_hand = machine.get_plain, machine.cache.at_hand
+        else:  # a cache hit would not be counted as an access
+            self.get_plain = usage.noting(machine.get_plain)
 
     def observe(self, observer: Observer | None) -> None:
         """`observer` hears of what is applied here from now on."""
         self._observer = observer
-        if self.applying.machine is not None:
-            self.applying.machine.db.observer = observer
+        self.read_from(self.machine)
+
+    def track_usage(self, usage: Usage | None) -> None:
+        """Records accesses to keys in `usage` from now on, for an LRU or LFU policy (None: stops recording)."""
+        self._usage = usage
+        self.read_from(self.machine)
 
     def avoid_plain_reads(self) -> None:
         """Sends all reads through `read` until the next `use`: it leaves damaged values to another replica."""
-        self.read_by(_not_here)
+        self._avoids_plain_reads = True
+        self.read_from(self.machine)
 
     def refuse(self, resource: Resource, refusal: Refusal | None) -> None:
         """Sets what speaks against writes for want of `resource` (None: nothing). The strictest refusal counts."""

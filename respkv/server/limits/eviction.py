@@ -30,7 +30,7 @@ from respkv import errors
 from respkv.commands.table import Growth
 from respkv.config import Config
 from respkv.keyspace.collections.memory import Pages
-from respkv.keyspace.usage import NEVER, Frequency, Recency, Usage
+from respkv.keyspace.usage import NEVER, Frequency, Recency
 from respkv.keyspace.victims import KEY_BYTES, enough, keys_bytes, victims
 from respkv.raft.group import Clock
 from respkv.reply import Reply
@@ -150,22 +150,16 @@ class Evictor:
         self.evicted, self._was_over_s, self._over_since = 0, 0.0, None
 
     def _watch_usage(self) -> None:
-        """Has reads noted if the policy needs that; a replica that began anew has a new machine."""
+        """Has accesses to keys recorded if the policy needs them, and keeps the time of the records current."""
         for replica in self._replicas:
-            machine, proposer = replica.machine, replica.proposer
-            if self._usage is None:
-                if machine.db.usage is not None:
-                    machine.db.usage = None
-                    proposer.use(machine)
-            elif type(machine.db.usage) is not self._usage or proposer.get_plain == machine.get_plain:
-                if type(machine.db.usage) is not self._usage:
-                    machine.db.usage = self._usage()
-                usage: Usage = machine.db.usage
-                proposer.read_by(usage.noting(machine.get_plain))
-            if machine.db.usage is not None:
-                machine.db.usage.now_ms = machine.time.now_ms()
-            if isinstance(machine.db.usage, Frequency):
-                machine.db.usage.log_factor, machine.db.usage.decay_minutes = self._log_factor, self._decay_minutes
+            usage = replica.machine.db.usage
+            if (None if usage is None else type(usage)) is not self._usage:
+                usage = None if self._usage is None else self._usage()
+                replica.proposer.track_usage(usage)
+            if usage is not None:
+                usage.now_ms = replica.machine.time.now_ms()
+            if isinstance(usage, Frequency):
+                usage.log_factor, usage.decay_minutes = self._log_factor, self._decay_minutes
 
     # -- evicting
 
