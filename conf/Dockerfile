@@ -34,6 +34,8 @@ VOLUME /data
 EXPOSE 6379 7379 16379
 ENV RESPKV_CONFIG=/etc/respkv/respkv.toml RESPKV_DIR=/data RESPKV_BIND="* -::*" RESPKV_LOG_FORMAT=json PYTHONUNBUFFERED=1
 STOPSIGNAL SIGTERM
+# Requests /readyz on the client port: healthy means that the node can serve. With an orchestrator that restarts
+# containers, probe /healthz for liveness instead: a restart does not help a node that has lost its majority.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=20s CMD ["/opt/respkv/bin/python", "-m", "respkv.health"]
 ENTRYPOINT ["/opt/respkv/bin/respkv"]
 CMD ["server"]

@@ -15,6 +15,11 @@ x-node: &node
   image: respkv
   restart: unless-stopped
   stop_grace_period: 15s
+  healthcheck:  # requests /readyz; `docker compose up --wait` returns once the cluster serves
+    test: [CMD, /opt/respkv/bin/python, -m, respkv.health]
+    interval: 5s
+    timeout: 5s
+    start_period: 20s
   networks: [respkv]
   ulimits:
     nofile: 65536

@@ -68,7 +68,7 @@ class Client:
     def __init__(self, address: Address, timeout_s: float = 2.0) -> None:
         self._reader = hiredis.Reader()
         try:
-            self._socket = _connected(address, timeout_s)
+            self._socket = connect(address, timeout_s)
         except OSError as error:
             raise ClientError(f"cannot connect to {address}: {error.strerror or error}") from None
         try:
@@ -123,8 +123,8 @@ def _trusting() -> ssl.SSLContext:
     return context
 
 
-def _connected(address: Address, timeout_s: float) -> socket.socket:
-    """Raises OSError."""
+def connect(address: Address, timeout_s: float) -> socket.socket:
+    """Opens a connection, with TLS if the address has a context. Raises OSError."""
     found = socket.create_connection((address.host, address.port), min(timeout_s, _CONNECT_S))
     if address.tls is not None:
         try:

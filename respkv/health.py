@@ -1,7 +1,10 @@
-"""Whether the node of this container serves clients: `python -m respkv.health`, status 0 or 1. For a HEALTHCHECK.
+"""`python -m respkv.health [FLAG...]`: exits with 0 if the local node is ready, otherwise with 1 and the reason.
 
-It comes as clients do, by the address of the container: if they are refused, this is, too. Where the node listens is
-read as the node itself has read it: from the command line of process 1, and the environment.
+It requests `/readyz` on the node's client port, so it needs neither a password nor a metrics port. The port and the TLS
+settings are read as `respkv server` reads them, from flags, the environment and the configuration file.
+
+Without flags, in a container whose process 1 is the node, it uses the flags of that process and connects to the
+container's own address. It therefore fails if clients outside the container would be refused.
 """
 
 from __future__ import annotations
@@ -14,36 +17,49 @@ from pathlib import Path
 from typing import Final
 
 from respkv import tls
-from respkv.client import Address, Client, ClientError
+from respkv.client import Address, connect
 from respkv.config import Config, ConfigError, load
 from respkv.config.environment import CONFIG_VARIABLE
 
 COMMAND_LINE: Final = Path("/proc/1/cmdline")
-_SERVED: Final = ("NOAUTH", "NOPERM")  # errors for who has not logged in
+TIMEOUT_S: Final = 3.0
+_RESPONSE_BYTES_MAX: Final = 4096
 
 
 def configuration(command: Sequence[str]) -> Config:
-    """That of a node which was started by `command`: `... respkv server --port 7000`. Raises ConfigError."""
+    """Returns the configuration of a node started by `command`: `... server --port 7000`. Raises ConfigError."""
     given = command[command.index("server") + 1 :]
     words = [part for word in given for part in word.split("=", 1 if word.startswith("--") else 0)]
+    if len(words) % 2 or not all(name.startswith("--") for name in words[::2]):
+        raise ConfigError("respkv.health", "takes the flags of `respkv server`, such as --port 6379 or --config FILE")
     flags = {name.removeprefix("--"): value for name, value in zip(words[::2], words[1::2], strict=True)}
     file = flags.pop("config", None) or os.environ.get(CONFIG_VARIABLE)
     return load(Path(file) if file else None, flags=flags)
 
 
 def problem(config: Config, host: str) -> str | None:
-    """Why the node does not serve clients that come to `host`, if it does not."""
+    """Returns why the node cannot serve clients that connect to `host`, or None if it can."""
+    address = Address(host, config.port, tls=tls.for_tools(config))
     try:
-        with Client(Address(host, config.port, tls=tls.for_tools(config))) as client:
-            client.call("PING")
-    except ClientError as error:
-        if error.code not in _SERVED:
-            return str(error)
-    return None
+        connection = connect(address, TIMEOUT_S)
+    except OSError as error:
+        return f"cannot connect to {address}: {error.strerror or error}"
+    try:
+        with connection, connection.makefile("rb") as response:
+            connection.sendall(b"GET /readyz HTTP/1.0\r\n\r\n")
+            status = response.readline(_RESPONSE_BYTES_MAX).decode(errors="replace").strip()
+            if not status.startswith("HTTP/"):  # the connection was refused with a RESP error
+                return status.removeprefix("-") or "the server closed the connection"
+            if status.split()[1:2] == ["200"]:
+                return None
+            body = response.read(_RESPONSE_BYTES_MAX).partition(b"\r\n\r\n")[2]
+            return f"not ready: {body.decode(errors='replace').strip() or status}"
+    except OSError as error:
+        return f"no answer from {address}: {error.strerror or error}"
 
 
 def own_host() -> str:
-    """The name of this machine, if it has an address."""
+    """Returns this machine's host name if it resolves, otherwise the loopback address."""
     name = socket.gethostname()
     try:
         socket.getaddrinfo(name, None)
@@ -52,12 +68,25 @@ def own_host() -> str:
     return name
 
 
-def main() -> str | None:
+def _container_command() -> list[str] | None:
+    """Returns the command line of process 1 if that is a node."""
     try:
-        return problem(configuration(COMMAND_LINE.read_text().rstrip("\0").split("\0")), own_host())
-    except (ConfigError, OSError, ValueError) as error:
+        command = COMMAND_LINE.read_text(errors="surrogateescape").removesuffix("\0").split("\0")
+    except OSError:
+        return None
+    is_node = "server" in command[1:] and "respkv" in command[command.index("server") - 1]
+    return command if is_node else None
+
+
+def main(flags: Sequence[str] = ()) -> str | None:
+    """Returns why the node is not ready, or None if it is."""
+    command = None if flags else _container_command()
+    try:
+        config = configuration(command or ["server", *flags])
+        return problem(config, own_host() if command else Address.local(config.bind_addresses[0], config.port).host)
+    except ConfigError as error:
         return str(error)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(sys.argv[1:]))

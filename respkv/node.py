@@ -117,17 +117,9 @@ class Node:
         self._make_server()
         self.server.shared_users.start()
         if config.metrics_port:
-            from respkv.client import Address
-            from respkv.dashboard import with_dashboard
-            from respkv.server.metrics.gauges import node_metrics
+            from respkv.server.metrics import endpoint
 
-            dashboard = functools.partial(
-                with_dashboard,
-                node=Address.local(config.bind_addresses[0], config.port),
-                is_protected=lambda: self.server.is_protected,
-            )
-            metrics = node_metrics(self.server, self._fsync_seconds)
-            self._stop_metrics = await metrics.serve(config.metrics_port, config.bind_addresses, dashboard)
+            self._stop_metrics = await endpoint.serve(self.server, self._fsync_seconds)
         self._disk.on_use = functools.partial(self._loop.call_soon_threadsafe, self._share_descriptors)
         self._known = True
         await self.peers.start(config.bind_addresses, config.peer_port)
@@ -136,6 +128,7 @@ class Node:
         self._keep_running(self._keep_up())
         await self.server.shared_users.hear(len(self.topology.nodes) // 2, 2 * config.election_timeout_ms / 1000)
         await self._doors.open()
+        self.server.readiness.phase = None
         if tls.is_used(config):
             self._follow_certificates()
         log.info(
@@ -377,6 +370,7 @@ class Node:
                 self._share_descriptors()
                 self.server.tick()
                 self.server.shared_users.tick()
+                self.server.readiness.tick()
                 for proposer in self.proposers:
                     proposer.tick()
             due_at = self._loop.time() + TICK_S
@@ -456,6 +450,7 @@ class Node:
 
     async def _shut_down(self) -> None:
         log.info("node_stopping", node=self.config.node)
+        self.server.readiness.phase = "stopping"
         self._doors.close()
         self.server.acks.stop()
         self.server.shared_users.stop()
@@ -519,22 +514,26 @@ def _tame_collector() -> None:
 _CANNOT_START = (StartError, JournalDamaged, JournalInUse, StorageError, UsersError, ConfigError)
 
 
-def run(config: Config) -> int:
-    """Runs a node in the foreground until it is told to stop; returns the exit status. Logging is set up already."""
+def run(config: Config, on_listening: Callable[[], None] = lambda: None) -> int:
+    """Runs a node in the foreground until it is told to stop; returns the exit status. Logging is set up already.
+
+    `on_listening` is called whenever the node has opened its client listeners.
+    """
     status = None
     while status is None:
         try:
-            status = uvloop.run(_main(config))
+            status = uvloop.run(_main(config, on_listening))
         except (*_CANNOT_START, OSError) as error:
             log.critical("node_cannot_start", error=str(error))
             return 1
     return status
 
 
-async def _main(config: Config) -> int | None:
+async def _main(config: Config, on_listening: Callable[[], None]) -> int | None:
     """The node's exit status; None if it is to begin anew."""
     node = Node(config)
     signals.heed(node.end)
     await node.start()
+    on_listening()
     await node.run_until_stopped()
     return None if node.begins_anew else node.exit_status

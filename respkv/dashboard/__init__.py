@@ -2,11 +2,15 @@
 
 Who asks is a user of respkv, by HTTP's basic authentication. The node looks at the cluster as that user, so nobody sees
 more than the rights of that user cover.
+
+Without a password, a request over loopback must name this machine in its `Host` header. Otherwise any web page could
+read the slow log, with its keys and values, by resolving its own domain to 127.0.0.1 (DNS rebinding).
 """
 
 from __future__ import annotations
 
 import json
+import socket
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -14,6 +18,7 @@ from hashlib import sha256
 from importlib.resources import files
 from ipaddress import ip_address
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 from respkv import errors
 from respkv.client import Address
@@ -21,6 +26,9 @@ from respkv.overview import look
 
 _App = Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]]
 _REFUSALS: Final = ("NOAUTH", "WRONGPASS", "NOPERM")
+_FOREIGN_HOST: Final = (
+    "Without a password the dashboard answers only to local host names: use localhost, or set requirepass."
+)
 
 
 def _policy(page: str) -> str:
@@ -30,12 +38,15 @@ def _policy(page: str) -> str:
     return f"default-src 'none'; style-src 'unsafe-inline'; connect-src 'self'; script-src 'sha256-{digest}'"
 
 
-def with_dashboard(metrics: _App, node: Address, is_protected: Callable[[], bool]) -> _App:
+def with_dashboard(
+    metrics: _App, node: Address, is_protected: Callable[[], bool], has_password: Callable[[], bool]
+) -> _App:
     """Serves the page and its data, and has `metrics` answer everything else.
 
     Args:
         node: where this node serves clients.
         is_protected: whether it serves those of this machine alone (`protected-mode`).
+        has_password: whether the default user needs a password.
     """
     page = (files(__package__) / "page.html").read_text()
     safe = [("Content-Security-Policy", _policy(page)), ("Cache-Control", "no-store"), ("X-Frame-Options", "DENY")]
@@ -46,11 +57,15 @@ def with_dashboard(metrics: _App, node: Address, is_protected: Callable[[], bool
 
     def app(environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
         path = environ.get("PATH_INFO", "/")
-        if path == "/" and "text/html" in environ.get("HTTP_ACCEPT", ""):
-            return answer(start, "200 OK", "text/html", page)
-        if path != "/overview":
+        is_page = path == "/" and "text/html" in environ.get("HTTP_ACCEPT", "")
+        if not is_page and path != "/overview":
             return metrics(environ, start)
-        if is_protected() and not ip_address(environ["REMOTE_ADDR"].partition("%")[0]).is_loopback:
+        is_local = _is_loopback(environ["REMOTE_ADDR"])
+        if is_local and not has_password() and not _names_this_machine(environ.get("HTTP_HOST", "localhost"), node):
+            return answer(start, "403 Forbidden", "text/plain", _FOREIGN_HOST)
+        if is_page:
+            return answer(start, "200 OK", "text/html", page)
+        if is_protected() and not is_local:
             return answer(start, "403 Forbidden", "text/plain", errors.protected_mode().text)
         seen = look(_as_user(node, environ.get("HTTP_AUTHORIZATION", "")))
         error = seen["nodes"][0]["error"]
@@ -60,6 +75,24 @@ def with_dashboard(metrics: _App, node: Address, is_protected: Callable[[], bool
         return answer(start, "200 OK", "application/json", json.dumps(seen))
 
     return app
+
+
+def _is_loopback(host: str) -> bool:
+    """Whether `host` is a literal loopback address."""
+    try:
+        return ip_address(host.removeprefix("::ffff:")).is_loopback
+    except ValueError:
+        return False
+
+
+def _names_this_machine(header: str, node: Address) -> bool:
+    """Whether a `Host` header holds a loopback address or a name that no remote site controls."""
+    try:
+        host = (urlsplit(f"//{header}").hostname or "").removesuffix(".")
+    except ValueError:
+        return False
+    names = ("localhost", node.host.lower(), socket.gethostname().lower())
+    return host in names or host.endswith(".localhost") or _is_loopback(host)
 
 
 def _as_user(node: Address, authorization: str) -> Address:

@@ -43,6 +43,7 @@ from respkv.server.limits.eviction import Evictor
 from respkv.server.limits.fairness import Shares
 from respkv.server.limits.pause import Pause
 from respkv.server.limits.renaming import PLAIN, renamed, without
+from respkv.server.metrics.readiness import Readiness
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.server.metrics.traffic import Traffic
@@ -110,6 +111,7 @@ class Server:
         self.traffic = Traffic(self.clients, peers)
         self.access = Access(config, self.clients)
         self.access.line_of = client_line
+        self.readiness = Readiness(config.config, topology.shards, self.proposers, peers.links, self.access)
         self.renamed = renamed(config.config.rename_command)
         if not config.config.enable_scripts:
             self.renamed |= without("scripting")

@@ -29,8 +29,10 @@ class Site:
         self.server = server
         self.port = port
 
-    def get(self, path: str, user: str = "", accept: str = "*/*") -> HTTPResponse:
-        headers = {"Accept": accept} | ({"Authorization": f"Basic {b64encode(user.encode()).decode()}"} if user else {})
+    def get(self, path: str, user: str = "", accept: str = "*/*", host: str = "127.0.0.1") -> HTTPResponse:
+        headers = {"Accept": accept, "Host": host} | (
+            {"Authorization": f"Basic {b64encode(user.encode()).decode()}"} if user else {}
+        )
         connection = HTTPConnection("127.0.0.1", self.port, timeout=10)
         connection.request("GET", path, headers=headers)
         return connection.getresponse()
@@ -79,6 +81,15 @@ def test_the_overview_tells_of_the_cluster(site: Site, client: redis.Redis) -> N
     assert "INFO everything" not in slow  # which it has asked itself
 
 
+def test_without_a_password_only_local_host_names_are_answered(site: Site) -> None:
+    for host in ("other.example", "localhost.other.example:80", "127.0.0.1.other.example", "10.0.0.1", "[", ""):
+        assert site.get("/overview", host=host).status == 403
+        assert site.get("/", accept="text/html", host=host).status == 403
+        assert site.get("/metrics", host=host).status == 200
+    for host in ("localhost", "LOCALHOST:9121", "127.0.0.1:9121", "[::1]:9121"):
+        assert site.get("/overview", host=host).status == 200
+
+
 def test_users_see_what_their_rights_cover(site: Site, client: redis.Redis) -> None:
     client.execute_command("ACL SETUSER default resetpass >secret")
     try:
@@ -91,7 +102,7 @@ def test_users_see_what_their_rights_cover(site: Site, client: redis.Redis) -> N
         assert site.get("/overview", "default:wrong").status == 401
         assert site.get("/overview", "stranger:s").status == 401
         assert json.loads(site.get("/overview", "default:secret").read())["slow"]
-        seen = json.loads(site.get("/overview", "watcher:w").read())
+        seen = json.loads(site.get("/overview", "watcher:w", host="proxy.example").read())
         assert seen["nodes"][0]["error"] == ""
         assert seen["slow"] == []
     finally:

@@ -68,11 +68,10 @@ def answering(reply: bytes) -> Iterator[int]:
 @pytest.mark.parametrize(
     ("reply", "problem"),
     [
-        ("+PONG", None),
-        (f"-{errors.no_auth()}", None),
+        ("HTTP/1.1 200 OK\r\n\r\nok", None),
+        ("HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\n\r\nstopping", "not ready: stopping"),
         (f"-{errors.protected_mode()}", "DENIED"),
         (f"-{errors.max_clients()}", "ERR max number of clients reached"),
-        (f"-{errors.users_unknown()}", "LOADING"),
         ("", "the server closed"),
     ],
 )

@@ -30,6 +30,7 @@ from respkv.server.dispatch.blocking import BlockedCall
 from respkv.server.dispatch.reach import NAMING, check_databases, check_reach
 from respkv.server.limits.access import MULTI, TOPLEVEL
 from respkv.server.limits.renaming import original
+from respkv.server.metrics import probes
 from respkv.server.session.bursts import Burst
 from respkv.server.session.session import HEARD, SKIPS_NEXT, command_name
 from respkv.shard.batches import Caller, finish
@@ -198,6 +199,10 @@ def _dispatch(connection: Connection, burst: Burst, args: list[bytes]) -> None:
         if args[0].lower() in _CROSS_PROTOCOL:
             log.warning("cross_protocol_scripting", address=connection.session.address)
             connection.abort()
+            return
+        if response := probes.response_to(args, connection.server.readiness):
+            burst.replies[token] = response
+            connection.close_after_replies()
             return
         reply = error.with_traceback(None)
     except Exception as fault:  # noqa: BLE001 - told in `failed`

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from respkv.config.example import is_example_secret
 from respkv.shard.replica import Replica
 
 if TYPE_CHECKING:
@@ -63,6 +64,7 @@ def _replica_fields(replica: Replica) -> Fields:
 def respkv(server: Server) -> Fields:
     topology, config = server.topology, server.config.config
     leads = sum(replica.group.leader for replica in server.replicas)
+    problem = server.readiness.problem()
     return {
         "node": server.node,
         "cluster_id": topology.cluster_id,
@@ -80,4 +82,8 @@ def respkv(server: Server) -> Fields:
         "journal_synced": server.journal.synced,
         "entries_proposed": sum(replica.leading.proposed for replica in server.replicas),
         "writes_refused": int(any(replica.proposer.refusal is not None for replica in server.replicas)),
+        "replication_factor": config.cluster.replicas,
+        "example_secret": int(is_example_secret(config.cluster.secret)),
+        "ready": int(problem is None),
+        "not_ready_reason": problem or "",
     }

@@ -1,0 +1,34 @@
+"""The HTTP server on `metrics-port`: the health probes, the dashboard, and Prometheus metrics on every other path."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from respkv.client import Address
+from respkv.dashboard import with_dashboard
+from respkv.histogram import Histogram
+from respkv.server.metrics.gauges import node_metrics
+from respkv.server.metrics.probes import with_probes
+
+if TYPE_CHECKING:
+    from wsgiref.types import WSGIApplication
+
+    from respkv.server.server import Server
+
+
+async def serve(server: Server, fsync_seconds: Histogram) -> Callable[[], None]:
+    """Starts the HTTP server in a thread and returns the function that stops it. Raises ConfigError."""
+    config, loop = server.config.config, asyncio.get_running_loop()
+
+    def routes(metrics: WSGIApplication) -> WSGIApplication:
+        dashboard = with_dashboard(
+            metrics,
+            Address.local(config.bind_addresses[0], config.port),
+            is_protected=lambda: server.is_protected,
+            has_password=lambda: not server.access.without_password,
+        )
+        return with_probes(dashboard, loop, server.readiness)
+
+    return await node_metrics(server, fsync_seconds).serve(config.metrics_port, config.bind_addresses, routes)

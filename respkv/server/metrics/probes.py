@@ -1,0 +1,78 @@
+"""The HTTP health probes. They need no password and are served on the client ports and on the metrics port.
+
+| path       | 200                   | 503, with the reason as the body                            |
+| ---------- | --------------------- | ----------------------------------------------------------- |
+| `/healthz` | the event loop runs   | the event loop does not respond (metrics port only)         |
+| `/readyz`  | the node can serve    | see `respkv.server.metrics.readiness`                       |
+
+On a client port the request line of a probe parses as an invalid inline command, so it is recognized on the error path
+and costs valid commands nothing. The connection closes after the response: headers and body are never executed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from respkv.server.metrics.readiness import Readiness
+
+if TYPE_CHECKING:
+    from wsgiref.types import WSGIApplication
+
+LOOP_TIMEOUT_S: Final = 3.0
+_PATHS: Final = ("/healthz", "/readyz")
+_METHODS: Final = (b"GET", b"HEAD", b"OPTIONS")  # OPTIONS is the default of HAProxy's checks
+_VERSIONS: Final = (b"HTTP/1.0", b"HTTP/1.1")
+
+
+class _Response(NamedTuple):
+    status: str
+    headers: list[tuple[str, str]]
+    body: bytes
+
+
+def _response(method: str, problem: str | None) -> _Response:
+    body = f"{problem or 'ok'}\n".encode()
+    headers = [("Content-Type", "text/plain"), ("Content-Length", str(len(body))), ("Cache-Control", "no-store")]
+    return _Response("503 Service Unavailable" if problem else "200 OK", headers, b"" if method == "HEAD" else body)
+
+
+def _problem(path: str, readiness: Readiness) -> str | None:
+    """Runs on the event loop, which is all that `/healthz` asks."""
+    return readiness.problem() if path == "/readyz" else None
+
+
+def response_to(args: Sequence[bytes], readiness: Readiness) -> bytes | None:
+    """Returns the HTTP response if the command `args` is the request line of a probe, otherwise None."""
+    if len(args) != 3 or args[0] not in _METHODS or args[2] not in _VERSIONS:
+        return None
+    path = args[1].partition(b"?")[0].decode(errors="replace")
+    if path not in _PATHS:
+        return None
+    status, headers, body = _response(args[0].decode(), _problem(path, readiness))
+    lines = [f"HTTP/1.1 {status}", *map(": ".join, headers), "Connection: close", "", ""]
+    return "\r\n".join(lines).encode() + body
+
+
+def with_probes(other: WSGIApplication, loop: asyncio.AbstractEventLoop, readiness: Readiness) -> WSGIApplication:
+    """Returns a WSGI application, for a thread other than that of `loop`, that passes all other paths to `other`."""
+
+    def app(environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
+        path = environ.get("PATH_INFO", "/")
+        if path not in _PATHS:
+            return other(environ, start)
+        result: Future[str | None] = Future()
+        try:
+            loop.call_soon_threadsafe(lambda: result.set_result(_problem(path, readiness)))
+            problem = result.result(LOOP_TIMEOUT_S)
+        except TimeoutError:
+            problem = f"the event loop has not responded for {LOOP_TIMEOUT_S:g} seconds"
+        except RuntimeError:  # the loop is closed
+            problem = "stopping"
+        status, headers, body = _response(environ["REQUEST_METHOD"], problem)
+        start(status, headers)
+        return [body]
+
+    return app

@@ -1,0 +1,146 @@
+"""`/healthz`, `/readyz` and what relies on them, on real nodes: `respkv.health` and conf/haproxy.cfg."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+
+from respkv import health
+from respkv.client import Address, Client, parse_info
+from tests.cluster import ROOT, NodeProcess, free_ports, running_cluster, wait_until
+from tests.compat.test_tls import Authority
+
+HAPROXY = shutil.which("haproxy", path=os.environ["PATH"] + ":/usr/sbin")
+METRICS_OFFSET = 500
+PASSWORD = "hunter2"
+
+
+def get(port: int, path: str, method: str = "GET") -> tuple[int, str]:
+    with closing(HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
+        connection.request(method, path)
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+
+
+def wait_for_readiness(node: NodeProcess, status: int) -> None:
+    wait_until(lambda: get(node.port, "/readyz")[0] == status, f"/readyz of {node.name} answers {status}")
+
+
+def health_of(node: NodeProcess) -> str | None:
+    return health.main(["--config", str(node.directory / "respkv.toml")])
+
+
+def test_probes_follow_the_majority_on_leaders_followers_and_nodes_without_a_replica(tmp_path: Path) -> None:
+    with running_cluster(tmp_path, nodes=4, shards=1, start=False, REQUIREPASS=PASSWORD) as cluster:
+        for node in cluster.nodes:
+            node.options["METRICS_PORT"] = str(node.port + METRICS_OFFSET)
+        first = cluster.nodes[0]
+        first.start()
+        wait_for_readiness(first, 503)
+        cluster.start()
+        for node in cluster.nodes:
+            wait_for_readiness(node, 200)
+            wait_until(lambda node=node: health_of(node) is None, "respkv.health passes")
+        [outsider] = [node for node in cluster.nodes if not node.shards()]
+        leader = cluster.leader(0)
+        followers = [node for node in cluster.nodes if node not in (leader, outsider)]
+
+        for node in followers:  # their connections stay open
+            node.freeze()
+        for node in (leader, outsider):
+            wait_for_readiness(node, 503)
+        for node in followers:
+            node.thaw()
+        for node in cluster.nodes:
+            wait_for_readiness(node, 200)
+
+        survivor = next(node for node in cluster.followers(0) if node is not outsider)
+        for node in {leader, *followers} - {survivor}:
+            node.kill()
+        for node in (survivor, outsider):
+            wait_until(lambda node=node: node.info()["peers_connected"] == "1", "the links are down")
+            wait_for_readiness(node, 503)
+            for port in (node.port, node.cluster_port, node.port + METRICS_OFFSET):
+                status, reason = get(port, "/readyz")
+                assert (status, "shard 0" in reason) == (503, True)
+                assert get(port, "/healthz") == (200, "ok\n")
+            assert str(health_of(node)).startswith("not ready: ")
+            assert "respkv_commands_total" in get(node.port + METRICS_OFFSET, "/any/other/path")[1]
+
+
+def test_nothing_after_the_request_line_is_executed(single: NodeProcess) -> None:
+    for line, expected in ((b"GET /readyz?verbose", b"HTTP/1.1 200 OK"), (b"POST /readyz", b"")):
+        with single.connect() as connection, connection.makefile("rb") as response:
+            connection.sendall(line + b" HTTP/1.1\r\nSET a 1\r\n\r\nSET b 1\r\n")
+            assert response.read().partition(b"\r\n")[0] == expected
+    assert single.call("DBSIZE") == 0
+    assert single.call("GET", "/readyz") is None
+    assert get(single.port, "/readyz", "HEAD") == (200, "")
+    with pytest.raises(ConnectionError):  # the Host header ends the connection, as in Redis
+        get(single.port, "/other")
+
+
+def test_the_health_check_passes_on_a_port_that_speaks_only_tls(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    authority = Authority(tmp_path)
+    certificate, key = authority.issue("node")
+    with running_cluster(tmp_path / "data", nodes=1, shards=1, start=False) as cluster:
+        [node] = cluster.nodes
+        node.options |= {"TLS_CERT_FILE": str(certificate), "TLS_KEY_FILE": str(key), "TLS_PORT": str(node.port)}
+        node.options |= {"TLS_CA_CERT_FILE": str(authority.file), "REQUIREPASS": PASSWORD}
+        for name, value in node.options.items():
+            monkeypatch.setenv(f"RESPKV_{name}", value)
+        assert "cannot connect" in str(health_of(node))
+        node.start()
+        wait_until(lambda: health_of(node) is None, "respkv.health passes")
+
+
+@contextmanager
+def running_haproxy(directory: Path, ports: Sequence[int]) -> Iterator[int]:
+    """Runs conf/haproxy.cfg in front of three ports and yields its own."""
+    assert HAPROXY is not None
+    text, front = (ROOT / "conf/haproxy.cfg").read_text(), free_ports(1)
+    for shipped, port in zip((6379, 7001, 7002, 7003), (front, *ports), strict=True):
+        text = text.replace(f":{shipped}", f":{port}")
+    (directory / "haproxy.cfg").write_text(text)
+    with (directory / "haproxy.log").open("wb") as log:
+        process = subprocess.Popen([HAPROXY, "-db", "-n", "100", "-f", directory / "haproxy.cfg"], stderr=log)
+    try:
+        wait_until(lambda: socket.create_connection(("127.0.0.1", front)).close() is None, "haproxy listens")
+        yield front
+    finally:
+        process.kill()
+        process.wait()
+
+
+@pytest.mark.skipif(HAPROXY is None, reason="needs haproxy")
+def test_haproxy_uses_nodes_with_a_password_and_drops_one_that_is_cut_off(tmp_path: Path) -> None:
+    with (
+        running_cluster(tmp_path / "pair", nodes=2, shards=1, REQUIREPASS=PASSWORD) as pair,
+        running_cluster(tmp_path / "single", nodes=1, shards=1, REQUIREPASS=PASSWORD) as other,
+    ):
+        (cut, partner), [healthy] = pair.nodes, other.nodes
+        with running_haproxy(tmp_path, [cut.port, healthy.port, healthy.port]) as front:
+
+            def backends() -> set[int]:
+                found = set()
+                for _ in range(6):
+                    with Client(Address("127.0.0.1", front, PASSWORD), 30) as client:
+                        found.add(int(parse_info(client.text("INFO", "server"))["tcp_port"]))
+                return found
+
+            wait_until(lambda: backends() == {cut.port, healthy.port}, "both nodes get clients")
+            partner.kill()
+            log = tmp_path / "haproxy.log"
+            wait_until(lambda: backends() == {healthy.port} and "n1 is DOWN" in log.read_text(), "n1 is avoided")
+            partner.start()
+            wait_until(lambda: backends() == {cut.port, healthy.port}, "the node gets clients again")

@@ -1,0 +1,113 @@
+"""Readiness and the health probes, with a fake clock and fake replicas."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from respkv import errors
+from respkv.config import Config
+from respkv.raft.clock import Clock
+from respkv.server.metrics import probes
+from respkv.server.metrics.readiness import GRACE_TIMEOUTS, Readiness
+from respkv.shard.batches import finish
+
+GRACE_S = GRACE_TIMEOUTS * Config.election_timeout_ms / 1000
+
+
+class Node:
+    """Node n1, which follows n2 in a shard of `replicas`."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, replicas: tuple[str, ...] = ("n1", "n2", "n3")) -> None:
+        self.now = 1000.0
+        monkeypatch.setattr(Clock, "now", lambda: self.now)
+        self.links = set(replicas) - {"n1"}
+        self.access = SimpleNamespace(known=True)
+        self.group: Any = None
+        if "n1" in replicas:
+            elections = SimpleNamespace(prevotes=None)
+            self.group = SimpleNamespace(votes=True, leader=False, readable=False, leader_id="n2", elections=elections)
+        self.reads: list[Any] = []
+        fakes: Any = [SimpleNamespace(id=0, replicas=replicas)], [self], self.links, self.access
+        self.readiness = Readiness(Config(), *fakes)
+        self.readiness.phase = None
+
+    def leader(self) -> tuple[str, int] | None:
+        name = "n2" if self.group is None else self.group.leader_id
+        return None if name is None else (name, 1)
+
+    def read(self, caller: Any, token: int, args: list[bytes]) -> None:
+        caller.pending += 1
+        self.reads.append(caller)
+
+    def answer(self, reply: Any) -> None:
+        [caller], self.reads = self.reads, []
+        caller.put(0, reply)
+        finish(caller)
+
+    def problem_after(self, seconds: float) -> str | None:
+        self.now += seconds
+        self.readiness.tick()
+        return self.readiness.problem()
+
+
+def test_a_node_is_not_ready_while_it_starts_or_stops(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node(monkeypatch)
+    node.group.leader_id = None
+    assert node.problem_after(0) == "no contact with a leader of shard 0"
+    node.group.leader_id, node.access.known = "n2", False
+    assert "ACL users" in str(node.problem_after(0))
+    node.access.known = True
+    assert node.problem_after(0) is None
+    node.readiness.phase = "stopping"
+    assert node.problem_after(0) == "stopping"
+
+
+def test_a_follower_stays_ready_for_an_election_and_no_longer(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node(monkeypatch)
+    assert node.problem_after(0) is None
+    node.group.elections.prevotes = (2, set())  # the leader is silent, although its link is up
+    assert node.problem_after(GRACE_S / 2) is None
+    assert node.problem_after(GRACE_S / 2) == "no contact with a leader of shard 0"
+    assert node.reads == []
+
+
+def test_a_leader_without_links_to_a_majority_gets_no_grace_period(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node(monkeypatch)
+    node.group.leader, node.group.readable, node.group.leader_id = True, True, "n1"
+    node.links.remove("n2")
+    assert node.problem_after(0) is None
+    node.links.clear()
+    assert node.problem_after(0) == "cut off from the majority of shard 0: reaches 1 of 3 replicas"
+
+
+def test_a_follower_needs_a_link_to_the_leader_only(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node(monkeypatch, ("n1", "n2", "n3", "n4", "n5"))
+    node.links.intersection_update({"n2"})
+    assert node.problem_after(0) is None
+
+
+@pytest.mark.parametrize("is_learner", [False, True])
+def test_a_node_without_a_vote_asks_the_leader(monkeypatch: pytest.MonkeyPatch, is_learner: bool) -> None:
+    node = Node(monkeypatch, ("n1" if is_learner else "n4", "n2", "n3"))
+    if is_learner:
+        node.group.votes = False
+    assert node.problem_after(0) is not None
+    node.answer(0)
+    assert node.problem_after(GRACE_S / 2) is None
+    assert node.problem_after(GRACE_S / 2) is not None
+    node.answer(errors.cluster_down())  # one probe is in flight at a time
+    assert node.problem_after(0) is not None
+
+
+def test_a_blocked_event_loop_is_not_alive(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(probes, "LOOP_TIMEOUT_S", 0.01)
+    loop, statuses = asyncio.new_event_loop(), []
+    app: Any = probes.with_probes(lambda *_: [], loop, Node(monkeypatch).readiness)
+    body = app({"PATH_INFO": "/healthz", "REQUEST_METHOD": "GET"}, lambda status, _: statuses.append(status))
+    loop.close()
+    assert statuses == ["503 Service Unavailable"]
+    assert b"event loop" in body[0]
