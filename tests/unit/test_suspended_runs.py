@@ -18,6 +18,7 @@ from tests.unit.one_leader import leading
 from tests.unit.running import Wire
 
 ENDLESS = "while true do end"
+SLOW = "for i = 1, 3e7 do end"
 
 
 @pytest.mark.parametrize("name", [b"RPUSH", b"SADD", b"ZADD", b"HSET"])
@@ -119,6 +120,27 @@ def test_a_lower_busy_threshold_applies_to_the_running_script(node: NodeProcess)
         client.script_kill()
         wire.reply()
     node.call("CONFIG", "SET", "busy-reply-threshold", "5000")
+
+
+def test_the_second_slow_script_of_a_transaction_can_be_killed(node: NodeProcess) -> None:
+    with Wire(node.port) as wire:
+        wire.send("MULTI", script(SLOW, b"first"), script(ENDLESS, b"second"), "EXEC")
+        wait_for_script(node, b"second")
+        node.call("SCRIPT", "KILL")
+        assert "killed" in str([wire.reply() for _ in range(4)][-1])
+
+
+@pytest.mark.parametrize("name", [b"EVAL", b"EVAL_RO"])
+def test_a_script_that_called_info_can_be_killed(node: NodeProcess, name: bytes) -> None:
+    with Wire(node.port) as wire:
+        wire.send([name, *script(f"redis.call('INFO') {ENDLESS}", b"info")[1:]])
+        wait_for_script(node, b"info")
+        node.call("SCRIPT", "KILL")
+        assert "killed" in str(wire.reply())
+
+
+def test_a_script_can_call_command_info(node: NodeProcess) -> None:
+    assert node.call("EVAL", "return #redis.call('COMMAND', 'INFO')", "0") == node.call("COMMAND", "COUNT")
 
 
 def test_a_slow_script_does_not_run_unchecked_on_a_follower(tmp_path: Path) -> None:

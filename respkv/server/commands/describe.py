@@ -44,6 +44,8 @@ def _encoded_info(spec: Spec, protocol: int) -> Encoded:
     tips=_ORDER,
 )
 def command_(call: Call) -> Reply:
+    if call.in_transaction:  # a script cannot convert an encoded reply
+        return [describe.info(spec) for spec in _every(call)]
     return [_encoded_info(spec, call.session.protocol) for spec in _every(call)]
 
 

@@ -152,7 +152,7 @@ class Execution(Steps):
         """The replies of commands that shards have run."""
         plan, replies = self._plan, self._replies
         for position, shard, place in plan.places:
-            replies[position] = self._results[shard][place]
+            replies[position] = self._result(shard, place)
         for position, parts, places in plan.spread:
             spec, args = plan.commands[position]
             assert spec.spread is not None

@@ -345,7 +345,7 @@ def keyspace(server: Server, *, cluster_view: bool) -> Fields:
     led = [replica for replica in server.replicas if replica.proposer.leads]
     replicas = led if cluster_view and led else server.replicas
     for replica in replicas:
-        replica.machine.read([b"DBSIZE"])  # sets the clock
+        replica.machine.update_read_time()
     found: Fields = {}
     for number in range(DATABASES_MAX):
         held = [replica.machine.db.database(number).keys for replica in replicas]
