@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from respkv.embedded import Server as Server
     from respkv.embedded import ServerError as ServerError
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 REDIS_VERSION = "7.4.0"
 """Whose commands and options clients may count on."""
 
