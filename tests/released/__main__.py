@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.cluster import NodeProcess, wait_until
-from tests.released import workload
+from tests.released import datatypes, workload
 from tests.released.interface import interface
 from tests.released.version import HERE, Program, Version, cluster, single
 
@@ -50,14 +50,14 @@ def write(version: Version, directory: Path) -> None:
     contents: dict[str, Any] = {}
     for name in ("stopped", "killed", "powerless"):
         with single(directory / name, program, **SMALL) as node:
-            contents[name] = fill(node, directory / name, lose_power=name == "powerless")
+            contents[name] = fill(version, node, directory / name, lose_power=name == "powerless")
             if name == "stopped":
                 assert node.stop() == 0
         if name == "powerless":
             take_back(directory / name)
-    program.python("-m", "respkv", "cluster", str(directory / "cluster"), "--init-only")
+    program.python("-m", "respkv", "cluster", str(directory / "cluster"), "--init-only", "--shards", "3")
     with cluster(directory / "cluster", program, **SMALL) as nodes:
-        contents["cluster"] = fill(nodes.nodes[0], directory / "cluster" / "node-1")
+        contents["cluster"] = fill(version, nodes.nodes[0], directory / "cluster" / "node-1")
         nodes.stop()
     contents["store"] = json.loads(program.python("-c", STORE, str(directory / "store")).splitlines()[-1])
     (directory / "interface").mkdir()
@@ -73,7 +73,7 @@ def write(version: Version, directory: Path) -> None:
     (version.folder / "settings.toml").write_text(settings(program))
 
 
-def fill(node: NodeProcess, data: Path, *, lose_power: bool = False) -> dict[str, Any]:
+def fill(version: Version, node: NodeProcess, data: Path, *, lose_power: bool = False) -> dict[str, Any]:
     with node.client() as client:
         workload.begin(client)
         for kind in ("1.data", "0.hint"):
@@ -84,7 +84,10 @@ def fill(node: NodeProcess, data: Path, *, lose_power: bool = False) -> dict[str
                 shutil.copytree(shard, data / f"synced.{shard.name}")
             node.thaw()
         workload.go_on(client)
-        return workload.contents(client)
+        if version.strings_only:
+            return workload.contents(client)
+        datatypes.write(node)
+        return workload.contents(client) | {"datatypes": datatypes.contents(node)}
 
 
 def take_back(data: Path) -> None:

@@ -13,10 +13,12 @@ from typing import Any
 from tests.cluster import NodeProcess, free_ports
 from tests.released.version import Program, single
 
-# Prints the functions, classes and public members of respkv.storage: of what can be called the parameters, in order, as
-# [name, how it is given, whether it must be given].
-STORAGE = """
-import inspect, json, respkv.storage as storage
+# Prints the public functions, classes and members of the module argv[1], or only those named in argv[2:]. A callable
+# has its parameters in order, each as [name, kind, whether it is required].
+API = """
+import importlib, inspect, json, sys
+
+module = importlib.import_module(sys.argv[1])
 
 def parameters(thing):
     try:
@@ -26,8 +28,9 @@ def parameters(thing):
     return [[p.name, p.kind.name, p.default is p.empty] for p in found if p.name[0] != "_"]
 
 found = {}
-for name in storage.__all__:
-    thing = getattr(storage, name)
+for name in sys.argv[2:] or module.__all__:
+    if (thing := getattr(module, name, None)) is None:
+        continue
     found[name] = parameters(thing)
     if inspect.isclass(thing):
         for member in sorted(dir(thing)):
@@ -51,7 +54,8 @@ def interface(program: Program, directory: Path) -> dict[str, Any]:
             "commands": dict(arities(node.call("COMMAND"))),
             "info": info(node),
             "metrics": metrics(metrics_port),
-            "storage": json.loads(program.python("-c", STORAGE)),
+            "storage": json.loads(program.python("-c", API, "respkv.storage")),
+            "embedded": json.loads(program.python("-c", API, "respkv", "Server", "ServerError")),
         }
 
 
@@ -120,8 +124,9 @@ def missing(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
         for place, names in old[kind].items():
             found += [place] if place not in new[kind] else []
             found += [f"{place} {name}" for name in names if name not in new[kind].get(place, ())]
-    calls = new["storage"]
-    return found + [name for name, wanted in old["storage"].items() if not _takes(calls.get(name), wanted)]
+    for kind in ("storage", "embedded"):
+        found += [name for name, wanted in old.get(kind, {}).items() if not _takes(new[kind].get(name), wanted)]
+    return found
 
 
 def _takes(now: list[Any] | None, before: list[Any]) -> bool:

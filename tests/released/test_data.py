@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from tests.cluster import ROOT, START_S, NodeProcess, environment, free_ports
+from tests.released import datatypes
 from tests.released.version import VERSIONS, Version, check_data, cluster, single
 from tests.released.workload import contents
 
@@ -28,7 +29,7 @@ def change(node: NodeProcess, wanted: dict[str, Any]) -> dict[str, Any]:
     keys = {key: value for key, value in wanted["keys"].items() if key not in ("user:2", "kept:2")}
     keys |= {"user:1": ["changed", -1], "added": ["value", -1]}
     keys["counter:1"] = [str(int(wanted["keys"]["counter:1"][0]) + 1), -1]
-    return {"keys": keys, "users": [user for user in wanted["users"] if not user.startswith("user alice ")]}
+    return wanted | {"keys": keys, "users": [user for user in wanted["users"] if not user.startswith("user alice ")]}
 
 
 def assert_holds(node: NodeProcess, wanted: dict[str, Any]) -> None:
@@ -36,6 +37,8 @@ def assert_holds(node: NodeProcess, wanted: dict[str, Any]) -> None:
         found = contents(client)
     assert found["users"] == wanted["users"]
     assert found["keys"] == wanted["keys"]
+    if "datatypes" in wanted:
+        assert datatypes.contents(node) == wanted["datatypes"]
 
 
 @pytest.mark.parametrize("name", ["stopped", "killed", "powerless"])

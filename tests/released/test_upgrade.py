@@ -1,4 +1,4 @@
-"""A cluster of a released version becomes one of today's, node by node, while clients write."""
+"""A rolling upgrade under load from a release whose nodes cannot talk to current ones. See also `test_mixed`."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from tests.released import workload
 from tests.released.version import TODAY, VERSIONS, Version, cluster
 
 
-@pytest.mark.timeout(600)  # three restarts under load, on a machine that does much else
-@pytest.mark.parametrize("version", VERSIONS, ids=str)
+@pytest.mark.parametrize("version", [version for version in VERSIONS if not version.interoperates], ids=str)
 def test_nodes_replaced_one_by_one_lose_nothing_and_agree(version: Version, tmp_path: Path) -> None:
     program = version.program(tmp_path / "program")
     program.python("-m", "respkv", "cluster", str(tmp_path / "data"), "--init-only")

@@ -12,6 +12,7 @@ The program itself is in git's history and runs with today's Python and packages
 
 from __future__ import annotations
 
+import compileall
 import json
 import shutil
 import subprocess
@@ -42,6 +43,16 @@ class Version:
     def folder(self) -> Path:
         return HERE / self.commit
 
+    @property
+    def strings_only(self) -> bool:
+        """Whether it has only strings and one database, and no scripts."""
+        return self.commit == "e0675e3"
+
+    @property
+    def interoperates(self) -> bool:
+        """Whether its nodes can run in one cluster with current nodes, and open a directory that those wrote."""
+        return self.commit != "e0675e3"
+
     def json(self, name: str) -> dict[str, Any]:
         found: dict[str, Any] = json.loads((self.folder / f"{name}.json").read_text())
         return found
@@ -63,6 +74,7 @@ class Version:
             pytest.skip(f"the history does not reach back to {self.commit} (git fetch --unshallow): {reason}")
         directory.mkdir(parents=True, exist_ok=True)
         subprocess.run(["tar", "-x", "-C", directory], input=done.stdout, check=True)
+        compileall.compile_dir(directory, quiet=1)  # or each node compiles it again under PYTHONDONTWRITEBYTECODE
         return Program(directory)
 
 
@@ -116,7 +128,7 @@ def single(data: Path, program: Program = TODAY, **options: str) -> Iterator[Nod
 
 
 @contextmanager
-def cluster(directory: Path, program: Program = TODAY, **options: str) -> Iterator[TestCluster]:
+def cluster(directory: Path, program: Program = TODAY, *, start: bool = True, **options: str) -> Iterator[TestCluster]:
     """The cluster of three whose files are in `directory`, on free ports: what the environment says of them counts."""
     port = free_ports(3)
     nodes = ",".join(f"n{i + 1}=127.0.0.1:{port + i}" for i in range(3))
@@ -124,7 +136,8 @@ def cluster(directory: Path, program: Program = TODAY, **options: str) -> Iterat
     for node in found.nodes:
         program.run(node)
     try:
-        found.start()
+        if start:
+            found.start()
         yield found
     finally:
         found.kill_all()

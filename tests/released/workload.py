@@ -90,8 +90,8 @@ def go_on(client: redis.Redis) -> None:
 
 
 def contents(client: redis.Redis) -> dict[str, Any]:
-    """Every key with its value (of a long one the hash) and the time at which it expires in ms, and every user."""
-    keys = sorted(client.scan_iter(count=1000))
+    """Every string key with its value (the hash of a large one) and its expiry time in ms, and every user."""
+    keys = sorted(client.scan_iter(count=1000, _type="string"))
     pipeline = client.pipeline(transaction=False)
     for key in keys:
         pipeline.get(key).pexpiretime(key)

@@ -1,0 +1,202 @@
+"""Nodes of a release and current nodes in one cluster: rolling upgrade, rollback, and snapshots in both directions."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import redis
+
+from tests.cluster import START_S, NodeProcess, TestCluster, wait_until
+from tests.crash.writers import check, go_on, writing
+from tests.released import datatypes, workload
+from tests.released.load import wait_for_round, writing_collections
+from tests.released.test_data import assert_holds, change
+from tests.released.version import TODAY, VERSIONS, Program, Version, cluster, single
+
+pytestmark = pytest.mark.parametrize("version", [version for version in VERSIONS if version.interoperates], ids=str)
+
+# Leaders stay on their preferred nodes, one on each, and a busy machine causes neither elections nor timeouts.
+STABLE = {"CLUSTER_FOLLOW_CLIENTS": "no", "ELECTION_TIMEOUT_MS": "1000", "CLUSTER_TIMEOUT_MS": "15000"}
+
+
+@pytest.fixture(scope="module")
+def programs() -> dict[Version, Program]:
+    return {}
+
+
+@pytest.fixture
+def released(version: Version, programs: dict[Version, Program], tmp_path_factory: pytest.TempPathFactory) -> Program:
+    if version not in programs:
+        programs[version] = version.program(tmp_path_factory.mktemp("program"))
+    return programs[version]
+
+
+def transfer_leadership(nodes: TestCluster, target: NodeProcess) -> None:
+    """Makes `target` the leader of all shards."""
+
+    def leads_all() -> bool:
+        leaders = nodes.leaders()
+        for name in set(leaders.values()) - {target.name}:
+            nodes[name].call("FAILOVER", "TO", target.host, str(target.port))
+        return list(leaders.values()) == [target.name] * nodes.shard_count
+
+    wait_until(leads_all, f"{target.name} leads all shards")
+
+
+def test_rolling_upgrade_and_rollback_under_load_lose_no_acknowledged_write(released: Program, tmp_path: Path) -> None:
+    """Each node leads all shards after its restart, so each version leads with a minority and with a majority."""
+    released.python("-m", "respkv", "cluster", str(tmp_path / "data"), "--init-only", "--shards", "3")
+    with cluster(tmp_path / "data", released, CLUSTER_FOLLOW_CLIENTS="no") as nodes:
+        prefixes = [nodes.keys_of_shard(shard, 1)[0] for shard in range(nodes.shard_count)]
+        with writing(nodes.nodes, 1) as writers, writing_collections(nodes.nodes, prefixes) as collection_writers:
+            wait_for_round(collection_writers)
+            for program in (TODAY, released):
+                for node in nodes.nodes:
+                    if node.name == "n2":
+                        node.kill()  # the other version has to recover from its journal
+                    else:
+                        assert node.stop() == 0, node.log()[-3000:]
+                    program.run(node)
+                    nodes.start()
+                    transfer_leadership(nodes, node)
+                    go_on(writers)
+                    wait_for_round(collection_writers)
+        check(nodes, writers)
+        for node in nodes.nodes:
+            for writer in collection_writers:
+                writer.check(node)
+
+
+def test_a_mixed_cluster_behaves_like_a_single_node(version: Version, released: Program, tmp_path: Path) -> None:
+    """Commands enter at every node, and every node leads a shard."""
+    reference_data = version.unpack("stopped", tmp_path)
+    data = version.unpack("cluster", tmp_path)
+    with cluster(data, released, start=False, **STABLE) as nodes, single(reference_data) as reference:
+        current, old, _ = nodes.nodes
+        TODAY.run(current)
+        nodes.start()
+        nodes.wait_home()
+        for number, node in enumerate(nodes.nodes, 1):
+            assert datatypes.modify(node, number) == datatypes.modify(reference, number)
+        for node in (current, old):
+            with node.client() as client:
+                workload.go_on(client)
+        wanted = datatypes.contents(reference)
+        for node in nodes.nodes:
+            assert datatypes.contents(node) == wanted
+        for first, second in ((current, old), (old, current)):
+            check_users(first, second)
+            check_scripts(nodes, first, second)
+            check_blocking(nodes, first, second)
+            check_publish(first, second)
+        nodes.assert_replicas_equal()
+        for node in nodes.nodes:
+            assert "peer_link_broken" not in node.log()
+
+
+def check_users(admin: NodeProcess, other: NodeProcess) -> None:
+    """`other` enforces the ACL changes made on `admin`, also inside a script that any leader runs."""
+    name = f"{admin.name}-{other.name}"
+    admin.call("ACL", "SETUSER", name, "on", ">secret", "~app:*", "+@all", "-del", timeout_s=START_S)
+    with other.client(username=name, password="secret") as client:
+        with pytest.raises(redis.exceptions.NoPermissionError):
+            client.get("user:1")
+        for key in (f"app:{i}" for i in range(8)):  # enough to reach every shard
+            assert client.eval("return redis.call('SET', KEYS[1], 'value')", 1, key) == b"OK"
+            with pytest.raises(redis.ResponseError, match=r"(?i)can't run this command|no permissions"):
+                client.eval("return redis.call('DEL', KEYS[1])", 1, key)
+    admin.call("ACL", "DELUSER", name, timeout_s=START_S)
+    with other.client(username=name, password="secret") as client, pytest.raises(redis.AuthenticationError):
+        client.ping()
+
+
+def check_scripts(nodes: TestCluster, loader: NodeProcess, caller: NodeProcess) -> None:
+    """A script and a function that `loader` loaded run on every shard through `caller`."""
+    name = f"{loader.name}_{caller.name}"
+    with loader.client() as client:
+        sha = client.script_load(f"redis.call('SET', KEYS[1], '{name}') return {{1, {{'{name}'}}}}")
+        function = "function(keys) return redis.call('GET', keys[1]) end"
+        client.function_load(f"#!lua name={name}\nredis.register_function('{name}', {function})")
+    with caller.client() as client:
+        for shard in range(nodes.shard_count):
+            [key] = nodes.keys_of_shard(shard, 1, "script")
+            assert client.evalsha(sha, 1, key) == [1, [name.encode()]]
+            assert client.fcall(name, 1, key) == name.encode()
+            with pytest.raises(redis.ResponseError, match="WRONGTYPE"):
+                client.eval("return redis.call('LPOP', KEYS[1])", 1, key)
+
+
+def check_blocking(nodes: TestCluster, producer: NodeProcess, consumer: NodeProcess) -> None:
+    """A push through `producer` wakes a client that is blocked on `consumer`, on every shard."""
+    keys = [nodes.keys_of_shard(shard, 1, "queue")[0] for shard in range(nodes.shard_count)]
+    with ThreadPoolExecutor(len(keys)) as pool:
+        pops = [pool.submit(consumer.call, "BLPOP", key, "0", timeout_s=START_S) for key in keys]
+        wait_until(lambda: consumer.info()["blocked_clients"] == str(len(keys)), "the consumers are blocked")
+        for key in keys:
+            producer.call("RPUSH", key, "job", timeout_s=START_S)
+        assert [pop.result() for pop in pops] == [[key.encode(), b"job"] for key in keys]
+
+
+def check_publish(publisher: NodeProcess, subscriber: NodeProcess) -> None:
+    channel = f"{publisher.name}-{subscriber.name}"
+    with subscriber.client() as client, client.pubsub() as subscription:
+        subscription.subscribe(channel)
+        assert subscription.get_message(timeout=START_S)["type"] == "subscribe"
+        publisher.call("PUBLISH", channel, "hello", timeout_s=START_S)
+        assert subscription.get_message(timeout=START_S)["data"] == b"hello"
+
+
+def is_trimmed(node: NodeProcess) -> bool:
+    return all(int(shard["log_bytes"]) < 2 << 20 for shard in node.shards().values())
+
+
+@pytest.mark.parametrize("receiver", ["released", "current"])
+def test_a_lagging_node_installs_a_snapshot_from_the_other_version(
+    version: Version, released: Program, receiver: str, tmp_path: Path
+) -> None:
+    sending, receiving = (TODAY, released) if receiver == "released" else (released, TODAY)
+    options = STABLE | {"JOURNAL_KEEP_BYTES": "1mb", "JOURNAL_SEGMENT_BYTES": "1mb"}
+    with cluster(version.unpack("cluster", tmp_path), sending, start=False, **options) as nodes:
+        first, second, lagging = nodes.nodes
+        first.start()
+        second.start()
+        nodes.wait_ready()
+        datatypes.modify(first, 1)
+        with first.client() as client:
+            for shard in range(nodes.shard_count):
+                for key in nodes.keys_of_shard(shard, 30, "filler"):
+                    client.set(key, b"x" * 100_000)
+        wanted = datatypes.contents(first)
+        wait_until(lambda: is_trimmed(first) and is_trimmed(second), "the journals are trimmed")
+        receiving.run(lagging)
+        nodes.start()
+        nodes.assert_replicas_equal()
+        assert "snapshot_installed" in lagging.log()
+        assert datatypes.contents(lagging) == wanted
+
+
+def test_the_release_opens_a_single_node_that_the_current_version_modified(
+    version: Version, released: Program, tmp_path: Path
+) -> None:
+    data, wanted = version.unpack("stopped", tmp_path), version.json("contents")["stopped"]
+    with single(data) as node:
+        change(node, wanted)
+        datatypes.modify(node, 1)
+        with node.client() as client:
+            wanted = workload.contents(client) | {"datatypes": datatypes.contents(node)}
+    with single(data, released) as node:
+        assert_holds(node, wanted)
+
+
+def test_the_release_opens_a_cluster_that_the_current_version_created(released: Program, tmp_path: Path) -> None:
+    with cluster(tmp_path / "data", TODAY, **STABLE) as nodes:
+        datatypes.write(nodes.nodes[0])
+        wanted = datatypes.contents(nodes.nodes[0])
+        nodes.stop()
+        for node in nodes.nodes:
+            released.run(node)
+        nodes.start()
+        assert datatypes.contents(nodes.nodes[1]) == wanted
+        nodes.assert_replicas_equal()
