@@ -6,6 +6,9 @@ last. A node without a replica gives them again every few seconds.
 
 Who has waited long enough is answered when the leader says that it was not served. Who gets an error meanwhile, or has
 gone, is taken from the line nevertheless, and what was taken for them is put back.
+
+A busy script can still serve a waiting client. As in Redis, a client that times out meanwhile is answered when the
+script ends.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 from respkv import errors
 from respkv.commands.waiting import gives_back
 from respkv.reply import Reply, RespError
-from respkv.shard.batches import Caller, Nobody
+from respkv.shard.batches import Caller
 from respkv.shard.entry import Origin, decode_replies, encode_replies
 from respkv.shard.lines import BLOCK_OP, UNKNOWN, WAITING, WITHDRAW_OP
 from respkv.shard.runs import command_of, sent_alike
@@ -167,7 +170,7 @@ class Blocked:
         question = _Question(
             blocked.client,
             lambda reply: self._on_withdrawn(blocked, reply),
-            lambda _error: self._on_not_withdrawn(blocked),
+            lambda error: self._on_not_withdrawn(blocked, error),
         )
         numbers = [b"%d" % number for number in (blocked.number, self._known(blocked))]
         self._proposer.write(question, 0, [WITHDRAW_OP, self._node.encode(), *numbers])
@@ -188,7 +191,10 @@ class Blocked:
         ask(blocked)
         return True
 
-    def _on_not_withdrawn(self, blocked: BlockedClient) -> None:
+    def _on_not_withdrawn(self, blocked: BlockedClient, error: RespError) -> None:
+        if errors.is_refusal(error):  # the leader is alive, and will know whether the client was served
+            self._withdraw(blocked)
+            return
         blocked.leaves = False
         self._dismiss(blocked, errors.timeout())
 
@@ -218,7 +224,16 @@ class Blocked:
             return
         back = gives_back(command_of(blocked.command)[1], reply)
         if back is not None:
-            self._proposer.write(Nobody(), 0, sent_alike(blocked.command, back))
+            self._give_back(sent_alike(blocked.command, back))
+
+    def _give_back(self, command: list[bytes]) -> None:
+        """Restores elements that were popped for a client that has gone. Retries if that was certainly not applied."""
+
+        def on_failure(error: RespError) -> None:
+            if error.text.startswith(("BUSY ", "CLUSTERDOWN ")):
+                self._give_back(command)
+
+        self._proposer.write(_Question(None, lambda _reply: None, on_failure), 0, command)
 
     def applied(self, result: Result | None) -> None:
         """An entry of this leader is applied: tells clients who had waited what it has served them."""
