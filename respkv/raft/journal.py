@@ -53,6 +53,10 @@ SCANT_BYTES = 256 << 10
 """Room for frames in a segment for whose full size the disk has none. Clients' writes are refused then, so there will
 be few."""
 
+FREE_SPACE_DIVISOR: Final = 8
+"""A new segment takes at most this fraction (1/n) of the free disk space. Writes are refused in stages as the disk
+fills, and one large allocation would skip the stages in which clients can still delete keys."""
+
 CLEARED_BYTES: Final = 8 << 20
 """Of the first segment, beside what it opens with, for the start to wait for; `Journal.clear_rest` does the others."""
 _CLEARED_AT_ONCE: Final = 1 << 20  # behind them a sync of the journal may have to wait
@@ -388,13 +392,14 @@ class Journal:
         self.flush_and_wait()
 
     def _allocate(self, fd: int, needed: int) -> int:
-        """Reserves a segment of the usual size, or a scant one where the disk is too full for that; returns its
-        size."""
-        size = max(self._segment_bytes, needed)
+        """Preallocates a segment and returns its size, which is below `segment_bytes` if the disk is nearly full."""
+        size, scant = self._segment_bytes, needed + SCANT_BYTES
+        with contextlib.suppress(OSError):  # the file system does not report its free space
+            size = min(size, max(scant, self._disk.free_bytes(self.directory) // FREE_SPACE_DIVISOR))
+        size = max(size, needed)
         try:
             self._disk.allocate(fd, size)
         except OSError as error:
-            scant = needed + SCANT_BYTES
             if not is_no_room(error) or scant >= size:
                 raise
             log.warning("journal_segment_scant", bytes=scant, wanted_bytes=size, reason=error.strerror)

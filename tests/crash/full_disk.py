@@ -6,7 +6,8 @@ collection. Then the disks are full again: writes are refused as not applied bef
 restarts work, and with more room writes go on. Then one node loses its room without warning: it stops, the others go on
 without it, and with room it comes back by itself. Until it stops it may refuse writes to shards that it leads. At last
 a node with default settings, alone, and a client at full speed: it is refused in time, too, a start needs little room,
-also when it comes again and again, and FLUSHALL makes some though there is but one data file.
+also when it comes again and again, and FLUSHALL makes some though there is but one data file. The same holds for a
+small disk whose headroom is less than one journal segment.
 """
 
 from __future__ import annotations
@@ -65,13 +66,13 @@ class Disk:
         assert done.returncode == 0, done.stderr
 
 
-def fill_up(node: NodeProcess) -> int:
+def fill_up(node: NodeProcess, value: bytes = VALUE) -> int:
     """Writes until it is refused; returns how many writes were acknowledged."""
     count, refusal = 0, ""
     with node.client() as client:
         while not refusal:
             try:
-                assert client.set(f"k{count}", VALUE)
+                assert client.set(f"k{count}", value)
                 count += 1
             except redis.ResponseError as error:
                 refusal = str(error)
@@ -225,6 +226,25 @@ def a_client_at_full_speed(directory: Path) -> None:
     print(f"alone: refused after {count} writes at full speed, starts with little room")
 
 
+def a_headroom_smaller_than_a_journal_segment(directory: Path) -> None:
+    disk = Disk(directory / "disk-tight", 200)
+    cluster = TestCluster(directory / "tight", 1, 1, DISK_HEADROOM_BYTES="60mb", **DEFAULTS)
+    (node,) = cluster.nodes
+    node.options["DIR"] = str(disk.path / "data")
+    try:
+        cluster.start()
+        count = fill_up(node, 8 * VALUE)
+        assert node.stop() == 0  # a start allocates a journal segment, too
+        node.start()
+        cluster.wait_ready()
+        assert node.call("DEL", *(f"k{number}" for number in range(count))) == count
+        wait_until(lambda: has_room(node) and writes_again(node), "the deleted keys give back their space")
+    finally:
+        for node in cluster.running:
+            node.kill()
+    print(f"small disk: refused after {count} writes, accepted DEL")
+
+
 def main(directory: Path) -> None:
     directory.mkdir(exist_ok=True)
     disks = [Disk(directory / f"disk-{number}", SMALL_MB) for number in (1, 2, 3)]
@@ -241,6 +261,7 @@ def main(directory: Path) -> None:
         for node in cluster.running:
             node.kill()
     a_client_at_full_speed(directory)
+    a_headroom_smaller_than_a_journal_segment(directory)
 
 
 if __name__ == "__main__":
