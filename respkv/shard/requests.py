@@ -9,7 +9,7 @@ from respkv.cluster.frames import Parts
 from respkv.cluster.slots import slot_of
 from respkv.reply import LongBulk, RespError
 from respkv.shard.batches import LONG_BYTES_PER_S, Caller, Sink, finish
-from respkv.shard.refusal import growth_of_runs
+from respkv.shard.refusal import growth_of_runs, strictest
 from respkv.shard.runs import count_commands, count_ops
 from respkv.shard.validation import (
     APPLIED,
@@ -100,7 +100,8 @@ class Requests:
             return
         assert proposer.machine is not None
         runs = checked_runs(encoded, body or [], proposer.machine.can_run)
-        refusal = proposer.refusals["shard"] or proposer.refusals["disk"]  # who forwards knows what memory is left
+        # The forwarding node checks `maxmemory` itself. All other limits are known only here.
+        refusal = strictest(refusal for resource, refusal in proposer.refusals.items() if resource != "memory")
         if refusal is not None and growth_of_runs(runs) >= refusal.least:
             proposer.send(peer, (FORWARDED, proposer.shard, request, FAILED, refusal.error))
             return

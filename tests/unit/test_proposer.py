@@ -678,11 +678,12 @@ def test_a_leader_owes_other_nodes_the_outcome_of_what_they_forwarded(make: Call
     assert not leader.proposer.outcomes.owes
 
 
-def test_a_full_disk_of_the_leader_refuses_what_is_forwarded(make: Callable[..., World]) -> None:
+@pytest.mark.parametrize("resource", ["disk", "files"])
+def test_a_limit_of_the_leader_refuses_what_is_forwarded(make: Callable[..., World], resource: Any) -> None:
     world = make()
     leader = world.leader()
     world.settle(0.3)
-    leader.proposer.refuse("disk", Refusal(errors.misconf("no room"), Growth.FEW_BYTES))
+    leader.proposer.refuse(resource, Refusal(errors.misconf("no room"), Growth.FEW_BYTES))
     origin = world.followers()[0]
     client = writes(world, origin, [b"x"])
     world.settle(0.3)
