@@ -374,9 +374,25 @@ class Connection(asyncio.Protocol):
         self.closing = True
         self._close()
 
+    def revoke(self) -> None:
+        """Disconnects a client that has lost its user or its rights.
+
+        Commands in flight still get their replies, because the client may have requested the change itself. A blocked
+        command is cancelled, and no further messages are pushed.
+        """
+        self.server.detach(self)
+        if self.waiting and not self.session.blocked:
+            self.close_after_replies()
+        else:
+            self.abort()
+
     def abort(self) -> None:
+        """Closes the connection at once. A blocked command is withdrawn before any later write can serve it."""
         self.closing = True
         self.fast = False
+        blocked = self.server.blocked.get(self.session.id)
+        if blocked is not None:
+            blocked.leave()
         if self.transport is not None:
             self.transport.abort()
 

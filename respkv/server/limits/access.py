@@ -129,12 +129,12 @@ class Access:
             session = connection.session
             user = users.get(session.user.name)
             if user is None:
-                self._end(connection)
+                connection.revoke()
                 continue
             if user is not session.user:
                 old, session.user = session.user, user
                 if self._must_stop_listening(connection, old, user):
-                    self._end(connection)
+                    connection.revoke()
             connection.permissions_changed()
 
     def _must_stop_listening(self, connection: Connection, old: User, new: User) -> bool:
@@ -153,15 +153,7 @@ class Access:
         wanted = frozenset(names)
         for connection in list(self._clients.values()):
             if connection.session.user.name in wanted:
-                self._end(connection)
-
-    @staticmethod
-    def _end(connection: Connection) -> None:
-        """What waits for its reply (who asked for the change may be among them) still gets it."""
-        if connection.waiting:
-            connection.close_after_replies()
-        else:
-            connection.abort()
+                connection.revoke()
 
     # -- connections
 
