@@ -22,6 +22,8 @@ READ, WRITE = 1, 2
 _MARKS: Final = {READ: b"%R~", WRITE: b"%W~", READ | WRITE: b"~"}
 _NEEDS: Final = {"access": READ, "insert": WRITE, "delete": WRITE, "update": WRITE}
 _SPACE: Final = frozenset(b" \t\n\v\f\r\0")
+_READING_EVERY_KEY: Final = frozenset(("backup|begin", "backup|read"))
+"""Commands that return the values of all keys without naming any. They require `~*` or `%R~*`."""
 
 UNKNOWN: Final = "Unknown command or category name in ACL"
 SYNTAX: Final = "Syntax error"
@@ -302,6 +304,8 @@ class Selector:
         if not (self.every_command or "no_auth" in spec.flags or self._allows(spec, args)):
             return Denial(COMMAND, 0)
         if not self.every_key:
+            if spec.name in _READING_EVERY_KEY and not self.reads_every_key:
+                return Denial(KEY, 0)
             for position, access in keys_and_access(spec, args):
                 if not self.allows_key(args[position], access):
                     return Denial(KEY, position)

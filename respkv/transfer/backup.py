@@ -31,6 +31,9 @@ from respkv.transfer.pipeline import Pipeline
 _PIECE_BYTES: Final = 256 << 10
 _TOGETHER: Final = 4
 _TRIES: Final = 5
+_RETRY_S: Final = 0.5
+_RETRIED: Final = frozenset(("", "TRYAGAIN", "CLUSTERDOWN", "TIMEOUT"))
+"""Error codes after which the shard's leader is looked up again. A lost connection has the empty code."""
 _LEADERS_S: Final = 10.0  # for which a shard may have none
 _FETCHED_PART: Final = 3
 """A third of the work is to fetch the files."""
@@ -88,8 +91,8 @@ def write_backup(first: Address, output: BinaryIO, seen: Seen) -> int:
     """Writes what all shards of the cluster have that the node at `first` belongs to; returns how many keys. If a
     leader is lost the next one is asked. Raises ClientError and OSError."""
     writer, count, leaders = Writer(_Steady(output)), 0, _Leaders(first)
-    with tempfile.TemporaryDirectory(prefix="respkv-backup-") as directory:
-        for shard in sorted(leaders.find()):
+    for shard in sorted(leaders.find()):
+        with tempfile.TemporaryDirectory(prefix="respkv-backup-") as directory:
             path = Path(directory, str(shard))
             with naming(tempfile.gettempdir()):
                 _fetch_from_leader(shard, leaders, path, seen)
@@ -105,9 +108,10 @@ def _fetch_from_leader(shard: int, leaders: _Leaders, path: Path, seen: Seen) ->
         try:
             _fetch(shard, leaders.find()[shard], path, seen)
         except ClientError as error:
-            if error.code or not tries_left:  # the node has refused
+            if error.code not in _RETRIED or not tries_left:
                 raise
             shutil.rmtree(path)
+            time.sleep(_RETRY_S)
         else:
             return
 

@@ -1,6 +1,9 @@
 """BACKUP: the data files of one shard as of one moment, for `respkv export`.
 
 A snapshot belongs to the connection that has begun it, and ends with that. Writes and merges go on beside it.
+
+Only the shard's leader takes a snapshot, which holds every write that was acknowledged before BACKUP BEGIN. The user
+needs read access to all keys (`respkv.acl.selector`).
 """
 
 from __future__ import annotations
@@ -10,8 +13,10 @@ import os
 from respkv import errors
 from respkv.commands.args import integer
 from respkv.commands.table import command
-from respkv.reply import OK, Reply
-from respkv.server.dispatch.router import Call
+from respkv.reply import OK, Reply, RespError
+from respkv.server.dispatch.router import LATER, Call, Later, failed, has_open_writes
+from respkv.server.session.bursts import Awaited
+from respkv.shard.replica import Replica
 from respkv.system import platform
 
 PIECE_BYTES = 256 << 10
@@ -41,15 +46,46 @@ def backup(call: Call) -> Reply:
     summary="Tell which files a shard has, and how long each is",
     syntax="shard:integer",
 )
-def backup_begin(call: Call) -> Reply:
+def backup_begin(call: Call) -> Reply | Later:
     replica = call.server.replica(integer(call.args[2]))
+    if not replica.group.leader:
+        raise _not_leader(replica)
+    term, proposer, barrier = replica.group.term, replica.proposer, Awaited()
+    answer = call.alone()
+
+    def begin(_future: object) -> None:
+        try:
+            if isinstance(refusal := barrier.replies[0], RespError):
+                answer(refusal)
+            elif not replica.group.leader or replica.group.term != term:  # another leader has answered the read
+                answer(_not_leader(replica))
+            else:
+                answer(_take_snapshot(call, replica))
+        except Exception as fault:  # noqa: BLE001 - logged by `failed`
+            answer(failed(call.connection, call.args, fault))
+
+    # Once a linearizable read has been answered here, the data files hold every write acknowledged before it.
+    barrier.over.add_done_callback(begin)
+    submit = proposer.write if has_open_writes(call.connection, call.burst, proposer) else proposer.read
+    submit(barrier, 0, [b"DBSIZE"])
+    return LATER
+
+
+def _not_leader(replica: Replica) -> RespError:
+    return RespError(f"TRYAGAIN this node does not lead shard {replica.shard.id}; send BACKUP BEGIN to its leader")
+
+
+def _take_snapshot(call: Call, replica: Replica) -> Reply:
+    """Replaces the connection's snapshot, and returns the names and lengths of its files."""
     snapshots, client = call.server.snapshots, call.session.id
+    if client not in call.server.clients:  # it has disconnected, so nothing would close the files
+        return None
     if client in snapshots:
         snapshots.pop(client).close()
     try:
         snapshots[client] = replica.cask.snapshot()
     except OSError as error:
-        raise errors.generic(f"the files cannot be opened: {error.strerror}") from None
+        return errors.generic(f"the files cannot be opened: {error.strerror}")
     return [[file.name.encode(), file.length] for file in snapshots[client].files]
 
 
