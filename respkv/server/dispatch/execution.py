@@ -118,12 +118,17 @@ class Execution(Steps):
                 return errors.exec_abort_because(result)
             if type(result) is not list:
                 reply: Reply = result
+                if isinstance(reply, RespError):  # after a timeout the transaction may have been applied
+                    for _, log_flush in plan.flushes:
+                        log_flush(reply)
                 return reply
         if others := plan.others:
             self._ask(others)
             if self.pending:
                 yield
         self._collect()
+        for position, log_flush in plan.flushes:
+            log_flush(self._replies[position])
         for position in plan.here:
             if self._run_here(position):
                 yield

@@ -8,7 +8,7 @@ here at the end. A transaction without any keys has no home; keys that it watche
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -20,6 +20,7 @@ from respkv.keyspace.system import client_key
 from respkv.reply import Reply, RespError
 from respkv.server.dispatch.reach import NAMING, check_databases, check_reach, database_for
 from respkv.server.dispatch.router import check_refusal, home_of
+from respkv.server.events.flushes import FLUSHES, flush_logger
 from respkv.shard.runs import sent_by
 from respkv.shard.transaction import Watched
 
@@ -52,6 +53,7 @@ class Plan:
     here    positions of the commands about the server
     refused position and error of those that the client may not run any more
     databases   in which one the client is behind each command
+    flushes position of each FLUSHALL and FLUSHDB, and the function that logs its reply
     """
 
     def __init__(
@@ -65,6 +67,7 @@ class Plan:
         self.here: list[int] = []
         self.refused: list[tuple[int, Reply]] = []
         self.databases: list[int] = []
+        self.flushes: list[tuple[int, Callable[[Reply], None]]] = []
         shard_of = connection.server.topology.slots
         for each in watched:
             self._work_of(shard_of[slot_of(client_key(each.key)[1])]).watched.append(each)
@@ -115,6 +118,8 @@ class Plan:
         parts = spec.spread.split(args, slot_of, server.topology.slots, [proposer.shard for proposer in proposers])
         places = [self._work_of(shard).add(spec, sent_by(database, b"", words)) for shard, words in parts]
         self.spread.append((position, parts, places))
+        if spec.name in FLUSHES:
+            self.flushes.append((position, flush_logger(self._connection.session, spec.name, database)))
 
     def _check_writable(self) -> None:
         """All shards take what they are to write. Raises EXECABORT."""

@@ -28,6 +28,7 @@ from respkv.resp.encoder import encode
 from respkv.server.dispatch import hooks
 from respkv.server.dispatch.blocking import BlockedCall
 from respkv.server.dispatch.reach import NAMING, check_databases, check_reach
+from respkv.server.events.flushes import FLUSHES, flush_logger
 from respkv.server.limits.access import MULTI, TOPLEVEL
 from respkv.server.limits.renaming import original
 from respkv.server.metrics import probes
@@ -123,9 +124,9 @@ class Call:
 class Spanning(Caller):
     """One command that runs on several shards: collects the parts' replies and merges them."""
 
-    __slots__ = ("_call", "_holds", "_parts", "_spread", "_values")
+    __slots__ = ("_call", "_holds", "_log", "_parts", "_spread", "_values")
 
-    def __init__(self, call: Call, spread: Spread, parts: list[SpreadPart]) -> None:
+    def __init__(self, call: Call, spec: Spec, spread: Spread, parts: list[SpreadPart]) -> None:
         super().__init__(call.burst.size // max(1, len(parts)))
         self.proposers = call.burst.proposers
         self._call = call
@@ -133,6 +134,7 @@ class Spanning(Caller):
         self._parts = parts
         self._values: list[Reply] = [None] * len(parts)
         self._holds = False
+        self._log = flush_logger(call.session, spec.name, call.session.database) if spec.name in FLUSHES else None
 
     @property
     def client(self) -> Connection:
@@ -155,7 +157,10 @@ class Spanning(Caller):
         if self._holds:
             self.client.release()
         call = self._call
-        call.burst.put(call.token, self._spread.merge(call.args, self._parts, self._values, slot_of))
+        reply = self._spread.merge(call.args, self._parts, self._values, slot_of)
+        if self._log is not None:
+            self._log(reply)
+        call.burst.put(call.token, reply)
         finish(call.burst)
 
 
@@ -441,7 +446,7 @@ def _span(call: Call, spec: Spec, proposers: Sequence[Proposer]) -> Reply | Late
         for proposer in targets:
             check_refusal(proposer, spec)
     server.timekeeper.elsewhere = True
-    spanning = Spanning(call, spread, parts)
+    spanning = Spanning(call, spec, spread, parts)
     call.burst.pending += 1
     spanning.pending = 1
     for position, (proposer, (_, part_args)) in enumerate(zip(targets, parts, strict=True)):
