@@ -1,63 +1,58 @@
 """Glob patterns exactly as Redis matches them (`stringmatchlen` in its util.c), without its worst cases.
 
-`*` any bytes, `?` one byte, `[abc]` `[^a-z]` a class, `\\x` the byte x. Redis's corners are kept: an unclosed class
-ends with the pattern, `[]` matches nothing, the bounds of a range may be in any order and count as *signed* bytes, in
-`[a-]` the `]` is a bound, and the empty string is matched by the empty pattern alone (but see `key_matcher`).
+`*` any bytes, `?` one byte, `[abc]` `[^a-z]` a class, `\\x` the byte x. Redis's corner cases are kept: an unclosed
+class ends with the pattern, `[]` matches nothing, the bounds of a range may be in any order and count as *signed*
+bytes, in `[a-]` the `]` is a bound, and the empty string is matched by the empty pattern alone (but see `key_matcher`).
 
-How: between two stars stands a piece of fixed length. The first piece is anchored at the start, the last at the end,
-and the leftmost place is right for each one in between, so nothing is ever tried twice.
+Stars divide a pattern into segments of fixed length. The first segment is anchored at the start of the text and the
+last at its end. For each one in between the leftmost match is correct, so there is no backtracking.
+
+Short patterns are compiled at once and cached. A long pattern is parsed only as far as the longest text so far
+requires, and is not given to `re`, whose compiler is too slow for it.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from functools import lru_cache
-from typing import Final
+from collections.abc import Callable, Iterator
+from functools import cache, lru_cache
+from operator import getitem, itemgetter
+from typing import Final, Protocol
 
 Matcher = Callable[[bytes], bool]
-_Class = frozenset[int]
+_Class = bytes
+"""The bytes that match at one position: a table of 256 digits, `1` for each member and `0` for the others."""
 
-_ANY: Final[_Class] = frozenset(range(256))
-_STAR, _QUESTION, _OPEN, _CLOSE, _NOT, _DASH, _ESCAPE = b"*?[]^-\\"
+_SHORT_PATTERN_BYTES = 256
+_STAR, _QUESTION, _OPEN, _ESCAPE = b"*?[\\"
+_NON_MEMBER: Final = ord("0")
+_ANY: Final[_Class] = b"1" * 256
+_ALL_BITS: Final = (1 << 256) - 1
+_SIGN: Final = 128  # bit `byte ^ _SIGN` stands for `byte`, so that a range of signed bytes is a range of bits
+_UPPER_BITS: Final = ((1 << 26) - 1) << (ord("A") ^ _SIGN)
+_CASE_DISTANCE: Final = ord("a") - ord("A")
+
+# Repetitions are bounded, so that one step of the parser takes little time and memory.
+_TOKEN: Final = re.compile(rb"\*+|\?{1,4096}|\[\^?|\\.?|[^*?\[\\]{1,4096}", re.DOTALL)
+_CLASS_ITEM: Final = re.compile(rb"\\.|[^\]]-.|[^\]]", re.DOTALL)
+_CLASS_ITEMS: Final = re.compile(rb"(?:%b){1,4096}" % _CLASS_ITEM.pattern, re.DOTALL)
+_MEMBERS: Final = re.compile(rb"1+")
 
 
 def matches(pattern: bytes, text: bytes, ignore_case: bool = False) -> bool:
-    """Whether `pattern` matches all of `text`. `ignore_case` is about ASCII letters, as CONFIG GET wants it."""
+    """Whether `pattern` matches all of `text`. Use `matcher` to match many texts."""
     return matcher(pattern, ignore_case)(text)
 
 
-@lru_cache(maxsize=256)
 def matcher(pattern: bytes, ignore_case: bool = False) -> Matcher:
-    """The compiled pattern: a function from text to whether all of it matches."""
-    if pattern == b"*":
-        return bool
-    pieces = [_Piece(classes) for classes in _pieces(pattern, ignore_case)]
-    first, last = pieces[0], pieces[-1]
-    if len(pieces) == 1:
-        return lambda text: len(text) == first.size and first.at(text, 0)
-    between = [piece for piece in pieces[1:-1] if piece.size]
-    size_min = sum(piece.size for piece in pieces)
-
-    def match(text: bytes) -> bool:
-        if len(text) < size_min or not text:
-            return False
-        end = len(text) - last.size
-        if not (first.at(text, 0) and last.at(text, end)):
-            return False
-        position = first.size
-        for piece in between:
-            position = piece.find(text, position, end)
-            if position < 0:
-                return False
-            position += piece.size
-        return True
-
-    return match
+    """A function that tells whether `pattern` matches all of a text. `ignore_case` applies to ASCII letters."""
+    if len(pattern) <= _SHORT_PATTERN_BYTES:
+        return _short_matcher(pattern, ignore_case)
+    return _LongPattern(pattern, ignore_case).matches
 
 
 def key_matcher(pattern: bytes) -> Matcher:
-    """As KEYS and SCAN match: they look for `*` alone before they match, so there it means the empty key, too."""
+    """The matcher of KEYS and SCAN, for which a single `*` also matches the empty key."""
     return _everything if pattern == b"*" else matcher(pattern)
 
 
@@ -65,99 +60,208 @@ def _everything(text: bytes) -> bool:
     return True
 
 
-class _Piece:
-    """What stands between two stars: a fixed number of bytes, each of a class."""
+@lru_cache(maxsize=256)
+def _short_matcher(pattern: bytes, ignore_case: bool) -> Matcher:
+    if pattern == b"*":
+        return bool
+    segments: list[list[_Class]] = [[]]
+    for _ in _parse(pattern, ignore_case, segments):
+        pass
+    return _compile(segments, _Regex)
 
-    __slots__ = ("_literal", "_regex", "size")
+
+class _LongPattern:
+    """A pattern that is parsed on demand: a text that is shorter than the part parsed so far cannot match."""
+
+    def __init__(self, pattern: bytes, ignore_case: bool) -> None:
+        self._segments: list[list[_Class]] = [[]]
+        self._parser = _parse(pattern, ignore_case, self._segments)
+        self._length_min = 0
+        self._matcher: Matcher | None = None
+
+    def matches(self, text: bytes) -> bool:
+        while self._matcher is None:
+            if len(text) < self._length_min:
+                return False
+            length = next(self._parser, None)
+            if length is None:
+                self._matcher = _compile(self._segments, _ShiftAnd)
+            else:
+                self._length_min += length
+        return self._matcher(text)
+
+
+# --- matching ---
+
+
+class _Segment(Protocol):
+    """The part of a pattern between two stars. It matches exactly `length` bytes."""
+
+    length: int
+
+    def matches_at(self, text: bytes, position: int) -> bool:
+        """Whether it matches at `position`. The text must have `length` bytes from there."""
+
+    def find(self, text: bytes, start: int, end: int) -> int:
+        """The position of the first match in `text[start:end]`, or -1."""
+
+
+def _compile(parsed: list[list[_Class]], with_classes: Callable[[list[_Class]], _Segment]) -> Matcher:
+    """`with_classes` compiles the segments that are not literal."""
+    segments = [_literal(classes) or with_classes(classes) for classes in parsed]
+    first, between, last = segments[0], segments[1:-1], segments[-1]
+    if len(segments) == 1:
+        return lambda text: len(text) == first.length and first.matches_at(text, 0)
+    length_min = max(1, sum(segment.length for segment in segments))
+
+    def match(text: bytes) -> bool:
+        if len(text) < length_min:
+            return False
+        end = len(text) - last.length
+        if not (first.matches_at(text, 0) and last.matches_at(text, end)):
+            return False
+        position = first.length
+        for segment in between:
+            position = segment.find(text, position, end)
+            if position < 0:
+                return False
+            position += segment.length
+        return True
+
+    return match
+
+
+class _Literal:
+    """A segment that matches one string."""
+
+    __slots__ = ("_string", "length")
+
+    def __init__(self, string: bytes) -> None:
+        self._string = string
+        self.length = len(string)
+
+    def matches_at(self, text: bytes, position: int) -> bool:
+        return text.startswith(self._string, position)
+
+    def find(self, text: bytes, start: int, end: int) -> int:
+        return text.find(self._string, start, end)
+
+
+def _literal(classes: list[_Class]) -> _Literal | None:
+    """None unless each class has exactly one member."""
+    try:
+        return _Literal(bytes(map(_only_members().__getitem__, classes)))
+    except KeyError:
+        return None
+
+
+class _Regex:
+    """A segment of a short pattern."""
+
+    __slots__ = ("_regex", "length")
 
     def __init__(self, classes: list[_Class]) -> None:
-        self.size = len(classes)
-        self._literal = bytes(next(iter(c)) for c in classes) if all(len(c) == 1 for c in classes) else None
-        source = b"".join(map(_class_regex, classes)) if self._literal is None else b""
-        self._regex = re.compile(source, re.DOTALL)
+        self._regex = re.compile(b"".join(map(_regex_of, classes)), re.DOTALL)
+        self.length = len(classes)
 
-    def at(self, text: bytes, position: int) -> bool:
-        if self._literal is not None:
-            return text.startswith(self._literal, position)
+    def matches_at(self, text: bytes, position: int) -> bool:
         return self._regex.match(text, position) is not None
 
-    def find(self, text: bytes, position: int, end: int) -> int:
-        """The first place in `text[position:end]`, or -1."""
-        if self._literal is not None:
-            return text.find(self._literal, position, end)
-        found = self._regex.search(text, position, end)
+    def find(self, text: bytes, start: int, end: int) -> int:
+        found = self._regex.search(text, start, end)
         return found.start() if found else -1
 
 
-def _class_regex(members: _Class) -> bytes:
+def _regex_of(members: _Class) -> bytes:
     if members == _ANY:
         return b"."
-    if not members:
-        return b"(?!)"
-    return b"[" + b"".join(b"\\x%02x" % byte for byte in sorted(members)) + b"]"
+    ranges = b"".join(b"\\x%02x-\\x%02x" % (run.start(), run.end() - 1) for run in _MEMBERS.finditer(members))
+    return b"[%b]" % ranges if ranges else b"(?!)"
 
 
-def _pieces(pattern: bytes, ignore_case: bool) -> list[list[_Class]]:
-    """The pattern cut at its stars, every byte of the text to come described by the set of bytes that match it."""
-    pieces: list[list[_Class]] = [[]]
-    position = 0
-    while position < len(pattern):
-        byte = pattern[position]
-        if byte == _STAR:
-            pieces.append([])
-        elif byte == _QUESTION:
-            pieces[-1].append(_ANY)
-        elif byte == _OPEN:
-            members, position = _class(pattern, position + 1, ignore_case)
-            pieces[-1].append(members)
+class _ShiftAnd:
+    """A segment of a long pattern. It is searched with the bit-parallel algorithm of Baeza-Yates and Gonnet ("A New
+    Approach to Text Searching", 1992), which reads each byte of the text once."""
+
+    __slots__ = ("_classes", "_masks", "length")
+
+    def __init__(self, classes: list[_Class]) -> None:
+        self._classes = classes
+        self._masks: dict[int, int] = {}  # for a byte, one bit for each class that contains it; the first is highest
+        self.length = len(classes)
+
+    def matches_at(self, text: bytes, position: int) -> bool:
+        return _NON_MEMBER not in map(getitem, self._classes, text[position : position + self.length])
+
+    def find(self, text: bytes, start: int, end: int) -> int:
+        masks, first_bit, prefixes = self._masks, 1 << (self.length - 1), 0
+        for position in range(start, end):
+            byte = text[position]
+            if byte not in masks:
+                masks[byte] = int(bytes(map(itemgetter(byte), self._classes)), 2)
+            prefixes = (prefixes >> 1 | first_bit) & masks[byte]
+            if prefixes & 1:
+                return position + 1 - self.length
+        return -1
+
+
+# --- parsing ---
+
+
+def _parse(pattern: bytes, ignore_case: bool, segments: list[list[_Class]]) -> Iterator[int]:
+    """Appends the pattern's classes to the last of `segments`, and starts a new segment at each run of stars. Yields
+    after each step how many classes it has added."""
+    class_of, position = _byte_classes(ignore_case).__getitem__, 0
+    while token := _TOKEN.match(pattern, position):
+        first, position = pattern[position], token.end()
+        if first == _STAR:
+            segments.append([])
+            continue
+        if first == _QUESTION:
+            classes = [_ANY] * len(token[0])
+        elif first == _OPEN:
+            bits, position = _parse_class(pattern, position, ignore_case)
+            classes = [_class_of(bits ^ _ALL_BITS if token[0] == b"[^" else bits)]
         else:
-            if byte == _ESCAPE and position + 1 < len(pattern):
-                position += 1
-            pieces[-1].append(_one(pattern[position], ignore_case))
-        position += 1
-    return pieces
+            classes = list(map(class_of, token[0][-1:] if first == _ESCAPE else token[0]))
+        segments[-1] += classes
+        yield len(classes)
 
 
-def _class(pattern: bytes, position: int, ignore_case: bool) -> tuple[_Class, int]:
-    """The class that begins after its `[`, and the position of its last byte."""
-    end = len(pattern)
-    negated = position < end and pattern[position] == _NOT
-    position += negated
-    members: set[int] = set()
-    while position < end:
-        left = end - position
-        byte = pattern[position]
-        if byte == _ESCAPE and left >= 2:
-            position += 1
-            members.add(pattern[position])
-        elif byte == _CLOSE:
-            break
-        elif left >= 3 and pattern[position + 1] == _DASH:
-            position += 2
-            members |= _range(byte, pattern[position], ignore_case)
-        else:
-            members |= _one(byte, ignore_case)
-        position += 1
-    found = frozenset(members)
-    return (_ANY - found if negated else found), position
+def _parse_class(pattern: bytes, position: int, ignore_case: bool) -> tuple[int, int]:
+    """The members of the class whose items start at `position`, as bits, and the position after the class."""
+    items: set[bytes] = set()
+    while some := _CLASS_ITEMS.match(pattern, position):
+        items.update(_CLASS_ITEM.findall(some[0]))
+        position = some.end()
+    bits = 0
+    for item in items:
+        is_escaped = len(item) == 2  # Redis compares an escaped byte in a class exactly
+        bits |= _range_bits(item[is_escaped], item[-1], ignore_case and not is_escaped)
+    return bits, position + 1
 
 
-def _range(start: int, end: int, ignore_case: bool) -> set[int]:
-    low, high = sorted((_signed(start), _signed(end)))
+def _range_bits(start: int, end: int, ignore_case: bool) -> int:
+    low, high = sorted((start ^ _SIGN, end ^ _SIGN))
     if ignore_case:
-        low, high = _lower(low), _lower(high)
-    return {byte for byte in range(256) if low <= (_lower(_signed(byte)) if ignore_case else _signed(byte)) <= high}
+        low, high = (bound + _CASE_DISTANCE * (_UPPER_BITS >> bound & 1) for bound in (low, high))
+    bits = (2 << high) - (1 << low) if low <= high else 0
+    return bits & ~_UPPER_BITS | bits >> _CASE_DISTANCE & _UPPER_BITS if ignore_case else bits
 
 
-def _one(byte: int, ignore_case: bool) -> _Class:
-    if not ignore_case:
-        return frozenset((byte,))
-    return frozenset((byte, _lower(byte), bytes((byte,)).upper()[0]))
+@lru_cache(maxsize=1024)
+def _class_of(bits: int) -> _Class:
+    digits = f"{bits:0256b}".encode()[::-1]
+    return digits[_SIGN:] + digits[:_SIGN]
 
 
-def _signed(byte: int) -> int:
-    return byte - 256 if byte >= 128 else byte
+@cache
+def _byte_classes(ignore_case: bool) -> list[_Class]:
+    """The class that each literal byte stands for."""
+    return [_class_of(_range_bits(byte, byte, ignore_case)) for byte in range(256)]
 
 
-def _lower(byte: int) -> int:
-    return byte + 32 if 65 <= byte <= 90 else byte
+@cache
+def _only_members() -> dict[_Class, int]:
+    """The byte of each class that has exactly one member."""
+    return {members: byte for byte, members in enumerate(_byte_classes(False))}

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import time
+import tracemalloc
 
 import pytest
 
-from respkv.commands.glob import key_matcher, matches
+from respkv.commands import glob
+from respkv.commands.glob import key_matcher, matcher, matches
 
 
 @pytest.mark.parametrize(
@@ -46,7 +48,12 @@ from respkv.commands.glob import key_matcher, matches
         (b"user:?:*", [b"user:1:", b"user:1:x"], [b"user:12:x"]),
     ],
 )
-def test_pattern(pattern: bytes, matched: list[bytes], unmatched: list[bytes]) -> None:
+@pytest.mark.parametrize("as_long_pattern", [False, True])
+def test_pattern(
+    pattern: bytes, matched: list[bytes], unmatched: list[bytes], as_long_pattern: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if as_long_pattern:
+        monkeypatch.setattr(glob, "_SHORT_PATTERN_BYTES", -1)
     assert [text for text in matched if not matches(pattern, text)] == []
     assert [text for text in unmatched if matches(pattern, text)] == []
 
@@ -69,3 +76,31 @@ def test_no_pattern_is_tried_twice(pattern: bytes) -> None:
     started = time.perf_counter()
     assert not matches(pattern, b"a" * 20_000)
     assert time.perf_counter() - started < 2
+
+
+@pytest.mark.parametrize("unit", [b"[^a]", b"?", b"b", b"*b", b"*[^a]", b"\\b"])
+def test_a_long_pattern_is_parsed_only_as_far_as_the_text_requires(unit: bytes) -> None:
+    pattern = unit * (1 << 20)
+    tracemalloc.start()
+    try:
+        assert not matches(pattern, b"b" * 100)
+        assert tracemalloc.get_traced_memory()[1] < 1 << 20
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize(
+    ("pattern", "matched", "unmatched"),
+    [
+        (b"[^a]" * 5000, b"b" * 5000, b"b" * 4999 + b"a"),
+        (b"*" * (1 << 20), b"a", b""),
+        (b"*" + b"[^a]" * 5000 + b"c*", b"b" * 60_000 + b"cb", b"b" * 60_000 + b"ac"),
+        (b"[" + b"b-d" * 300_000 + b"\\]]x", b"]x", b"ax"),
+        (b"*[bc]" * 20_000, b"ab" * 20_000, b"ab" * 19_999),
+        (b"b" * 10_000 + b"?" * 10_000, b"b" * 20_000, b"b" * 19_999),
+    ],
+    ids=["classes", "stars", "search", "one class", "segments", "runs"],
+)
+def test_a_long_pattern_matches(pattern: bytes, matched: bytes, unmatched: bytes) -> None:
+    match = matcher(pattern)
+    assert [match(text) for text in (b"", unmatched, matched, unmatched)] == [False, False, True, False]

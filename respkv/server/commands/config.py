@@ -11,7 +11,7 @@ import dataclasses
 import structlog
 
 from respkv import errors
-from respkv.commands.glob import matches
+from respkv.commands.glob import matcher
 from respkv.commands.table import command
 from respkv.config import ConfigError
 from respkv.config.redis import HIDDEN
@@ -44,10 +44,11 @@ def config_get(call: Call) -> Reply:
         known["cluster-enabled"] = dataclasses.replace(known["cluster-enabled"], value="yes")
     found: dict[bytes, bytes] = {}
     seen: set[str] = set()
-    for pattern in call.args[2:]:
+    for pattern in dict.fromkeys(call.args[2:]):
+        lowered, matches = pattern.lower(), matcher(pattern, ignore_case=True)
         for name, parameter in known.items():
-            exact = pattern.lower() == name.encode()  # a name is answered in the spelling that was asked
-            is_meant = exact or (name not in HIDDEN and matches(pattern, name.encode(), ignore_case=True))
+            exact = lowered == name.encode()  # a name is answered in the spelling that was asked
+            is_meant = exact or (name not in HIDDEN and matches(name.encode()))
             if is_meant and name not in seen:
                 seen.add(name)
                 found[pattern if exact else name.encode()] = _bytes(parameter.value)

@@ -11,7 +11,7 @@ from functools import cache
 from respkv import errors
 from respkv.commands import describe
 from respkv.commands.access import keys_and_access
-from respkv.commands.glob import matches
+from respkv.commands.glob import matcher
 from respkv.commands.table import Spec, command, spec_keys
 from respkv.reply import Encoded, Reply
 from respkv.resp.encoder import encode
@@ -135,7 +135,8 @@ def _filter(kind: bytes, value: bytes) -> Callable[[Spec], bool]:
         category = value.decode(errors="replace").lower()
         return lambda spec: category in spec.categories
     if kind == b"PATTERN":
-        return lambda spec: matches(value, spec.name.encode(), ignore_case=True)
+        matches = matcher(value, ignore_case=True)
+        return lambda spec: matches(spec.name.encode())
     raise errors.syntax()
 
 
