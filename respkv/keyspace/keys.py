@@ -5,18 +5,19 @@ from __future__ import annotations
 import random
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
-from itertools import accumulate, compress, islice
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import accumulate, chain, compress, islice
 from typing import TYPE_CHECKING, Final
 
 from respkv.cluster.slots import SLOTS, slot_of
-from respkv.keyspace.system import RESERVED, buckets_of, prefix_of
+from respkv.keyspace.system import DATABASES_MAX, RESERVED, TIMERS_BUCKET, buckets_of, prefix_of
 
 if TYPE_CHECKING:
     from respkv.keyspace.db import Db
 
 _RANDOM_TRIES_MAX: Final = 100
 _EXPIRIES_SAMPLED: Final = 5000
+_KEYS_COUNTED = 50_000
 _BUCKETS_TOGETHER: Final = 16
 
 
@@ -89,13 +90,37 @@ class Keys:
         return rng.choice(left) if left else None
 
     def expiry_figures(self) -> tuple[int, int]:
-        """For INFO keyspace: how many of them have an expiry, and their average time to live in ms. Of many expiries in
-        the shard only some are looked at."""
-        expires, now_ms = self._db.cask.expires, self._db.now_ms
-        sample = list(islice(expires, _EXPIRIES_SAMPLED))
-        own = self._own(sample)
-        left_ms = [ttl_ms for ttl_ms in (expires[key] - now_ms for key in own) if ttl_ms > 0]
-        return len(expires) * len(own) // max(1, len(sample)), sum(left_ms) // max(1, len(left_ms))
+        """For INFO keyspace: how many of them have an expiry, and the average time to live of a sample in ms.
+
+        The count is exact if this database, or all others together, have at most `_KEYS_COUNTED` keys in the shard.
+        Otherwise it is extrapolated from that many keys.
+        """
+        cask, now_ms = self._db.cask, self._db.now_ms
+        expires, buckets = cask.expires, cask.buckets
+        if not expires:
+            return 0, 0
+        own = buckets[self._buckets.start : self._buckets.stop]
+        others = [
+            bucket
+            for numbers in map(buckets_of, range(DATABASES_MAX))
+            if numbers != self._buckets
+            for bucket in filter(None, buckets[numbers.start : numbers.stop])
+        ]
+        if sum(map(len, others)) < sum(map(len, own)):
+            count = len(expires) - len(buckets[TIMERS_BUCKET]) - self._count_expiring(others)
+        else:
+            count = self._count_expiring(own)
+        sample = self._own(islice(expires, _EXPIRIES_SAMPLED)) or islice(self._expiring(own), _EXPIRIES_SAMPLED)
+        left_ms = [ttl_ms for ttl_ms in (expires[key] - now_ms for key in sample) if ttl_ms > 0]
+        return max(0, count), sum(left_ms) // max(1, len(left_ms))
+
+    def _expiring(self, buckets: Sequence[Collection[bytes]]) -> Iterator[bytes]:
+        """The keys with an expiry among the first `_KEYS_COUNTED` of `buckets`."""
+        return filter(self._db.cask.expires.__contains__, islice(chain.from_iterable(buckets), _KEYS_COUNTED))
+
+    def _count_expiring(self, buckets: Sequence[Collection[bytes]]) -> int:
+        total = sum(map(len, buckets))
+        return len(list(self._expiring(buckets))) * max(total, _KEYS_COUNTED) // _KEYS_COUNTED
 
     def _own(self, stored: Iterable[bytes]) -> list[bytes]:
         """Those of this database among stored keys of clients."""
