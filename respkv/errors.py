@@ -374,6 +374,24 @@ def too_much_at_once(bytes_max: int) -> RespError:
     )
 
 
+def reply_too_large(bytes_max: int) -> RespError:
+    """See `respkv.reply_limit`."""
+    error = RespError(
+        f"ERR reply exceeds maximum allowed size ({bytes_max >> 20} MiB), request fewer elements at a time; "
+        "the command was not applied"
+    )
+    error.is_oversize = True
+    return error
+
+
+def reply_backlog_full(bytes_max: int) -> RespError:
+    """Too many large replies are waiting for one client, or for one node that forwards commands."""
+    return RespError(
+        f"ERR pending replies exceed maximum allowed size ({bytes_max >> 20} MiB), pipeline fewer commands with large "
+        "replies; the command was not applied"
+    )
+
+
 def oom() -> RespError:
     """`maxmemory` is reached."""
     return RespError("OOM command not allowed when used memory > 'maxmemory'.")

@@ -39,6 +39,8 @@ class RespError(Exception):
 
     is_counted = False
     """Whether a script got it from a command, and it was counted there."""
+    is_oversize = False
+    """Whether it replaces a reply that exceeds the size limit. What its command has written must be rolled back."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text)

@@ -64,7 +64,14 @@ def _to_wire(value: Any) -> Any:
 
 
 def _from_wire(code: int, data: memoryview) -> Any:
-    content = bytes(data)
+    if code == 6:
+        words = _decode_list(data)
+        return Pairs(zip(words[::2], words[1::2], strict=True))
+    if code == 7:
+        return OrderedSet(_decode_list(data))
+    if code == 9:
+        return PairMap((key, value) for key, value in _decode_list(data))
+    content = bytes(data)  # collections, which may be large, are decoded without this copy
     if code == 1:
         return Simple(content)
     if code == 2:
@@ -75,15 +82,8 @@ def _from_wire(code: int, data: memoryview) -> Any:
         return NULL_ARRAY
     if code == 5:
         return LongBulk(int.from_bytes(content, "little"), [])
-    if code == 6:
-        words = _decode_list(content)
-        return Pairs(zip(words[::2], words[1::2], strict=True))
-    if code == 7:
-        return OrderedSet(_decode_list(content))
     if code == 8:
         return BigNumber(content)
-    if code == 9:
-        return PairMap((key, value) for key, value in _decode_list(content))
     if code == 10:
         return Decimal(content)
     raise ValueError(f"unknown extension {code}")

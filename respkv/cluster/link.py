@@ -246,6 +246,7 @@ class Link(asyncio.Protocol):
             return
         payload = encode(messages)
         if len(payload) > FRAME_BYTES_MAX:
+            del payload  # the messages are encoded again, and may take hundreds of megabytes
             self._send_in_turn(messages)
             return
         self._peers.counts.sent += len(messages)

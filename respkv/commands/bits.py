@@ -18,6 +18,7 @@ from respkv.commands.context import Context
 from respkv.commands.table import KeySpec, command
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import GENERIC, STRING
+from respkv.keyspace.suspension import Check
 from respkv.reply import Reply
 
 _CHUNK_BYTES: Final = 1 << 18
@@ -243,13 +244,14 @@ def _find_bit(value: bytes, wanted: int, start: int, end: int) -> int:
 def bitop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     name, target, sources = args[1].upper(), args[2], args[3:]
     combine = _combiner(name, len(sources))
-    values = [db.string(key) or b"" for key in sources]
+    strings = {key: db.string(key) or b"" for key in dict.fromkeys(sources)}
+    values = [strings[key] for key in sources]
     size = max(map(len, values))
     if not size:
         if db.delete(target):
             db.notify(GENERIC, b"del", target)
         return 0
-    result = values[0].translate(_NOT) if combine is None else _combine(combine, values, size)
+    result = values[0].translate(_NOT) if combine is None else _combine(combine, values, size, db.suspender.check)
     db.set_string(target, result, raw=True)
     db.notify(STRING, b"set", target)
     return size
@@ -273,8 +275,8 @@ def _combiner(name: bytes, sources: int) -> Callable[[Iterable[int]], int] | Non
 
 
 def _against_others(operation: Callable[[int, int], int], numbers: Iterable[int]) -> int:
-    first, *others = numbers
-    return operation(first, reduce(operator.or_, others))
+    rest = iter(numbers)
+    return operation(next(rest), reduce(operator.or_, rest))
 
 
 def _in_one(numbers: Iterable[int]) -> int:
@@ -286,11 +288,17 @@ def _in_one(numbers: Iterable[int]) -> int:
     return once & ~more
 
 
-def _combine(combine: Callable[[Iterable[int]], int], values: list[bytes], size: int) -> bytes:
+def _combine(combine: Callable[[Iterable[int]], int], values: list[bytes], size: int, check: Check) -> bytes:
     """Combines strings bit by bit; shorter ones end in zeros."""
     parts = []
     for start in range(0, size, _CHUNK_BYTES):
         end = min(start + _CHUNK_BYTES, size)
-        numbers = (int.from_bytes(value[start:end], "little") for value in values)
-        parts.append(combine(numbers).to_bytes(end - start, "little"))
+        parts.append(combine(_numbers(values, start, end, check)).to_bytes(end - start, "little"))
     return b"".join(parts)
+
+
+def _numbers(values: list[bytes], start: int, end: int, check: Check) -> Iterable[int]:
+    """`[start:end]` of each string as a number."""
+    for value in values:
+        check()
+        yield int.from_bytes(value[start:end], "little")

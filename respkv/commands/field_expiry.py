@@ -17,6 +17,7 @@ from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.db import NO_EXPIRY, Db
 from respkv.keyspace.events import HASH
 from respkv.reply import Reply, RespError
+from respkv.reply_limit import Meter
 
 AT_MS_MAX: Final = (1 << 46) - 1
 """The latest time at which a field may expire."""
@@ -392,8 +393,9 @@ def hgetex(db: Db, args: list[bytes], ctx: Context) -> Reply:
         return [None] * len(options.fields)
     found: list[bytes | None] = []
     done: set[int] = set()
+    meter = Meter()
     for name in options.fields:
-        found.append(value.get(name))
+        found.append(meter.add(value.get(name)))
         if options.expiry == b"PERSIST":
             done.add(_persist_field(value, name))
         elif options.expiry:
@@ -458,7 +460,7 @@ def hsetex(db: Db, args: list[bytes], ctx: Context) -> Reply:
 def hgetdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1], whole=False)
     names = _fields(args)
-    found = [None if value is None else value.pop(name) for name in names]
+    found = Meter().collect(None if value is None else value.pop(name) for name in names)
     if any(text is not None for text in found):
         notify_removal(db, HashValue, b"hdel", args[1])
     return found

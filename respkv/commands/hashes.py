@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from operator import itemgetter
+
 from respkv import errors
 from respkv.commands import longdouble
 from respkv.commands.args import INT_MAX, INT_MIN, integer, integer_else
@@ -13,6 +15,7 @@ from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import HASH
 from respkv.reply import OK, Reply
+from respkv.reply_limit import Meter
 
 
 def _set_all(db: Db, args: list[bytes], name: str) -> int:
@@ -110,7 +113,7 @@ def hget(db: Db, args: list[bytes], ctx: Context) -> Reply:
 )
 def hmget(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1], whole=False)
-    return [None] * (len(args) - 2) if value is None else list(map(value.get, args[2:]))
+    return [None] * (len(args) - 2) if value is None else Meter().collect(map(value.get, args[2:]))
 
 
 @command(
@@ -128,7 +131,7 @@ def hmget(db: Db, args: list[bytes], ctx: Context) -> Reply:
 )
 def hgetall(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1])
-    return {} if value is None else dict(value.items())
+    return {} if value is None else value.listed_items()
 
 
 @command(
@@ -146,7 +149,7 @@ def hgetall(db: Db, args: list[bytes], ctx: Context) -> Reply:
 )
 def hkeys(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1])
-    return [] if value is None else list(value.fields())
+    return [] if value is None else list(value.listed_fields())
 
 
 @command(
@@ -164,7 +167,7 @@ def hkeys(db: Db, args: list[bytes], ctx: Context) -> Reply:
 )
 def hvals(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1])
-    return [] if value is None else [text for _, text in value.items()]
+    return [] if value is None else Meter().collect(map(itemgetter(1), value.items()))
 
 
 @command(

@@ -83,7 +83,7 @@ def pfadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key_notes="RW because it may change the internal representation of the key, and propagate to replicas",
 )
 def pfcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    values = [value for key in args[1:] if (value := _value(db, key)) is not None]
+    values = [value for key in dict.fromkeys(args[1:]) if (value := _value(db, key)) is not None]
     try:
         if len(args) > 2:
             return hyperloglog.estimate(hyperloglog.union(map(hyperloglog.registers_of, values)))
@@ -116,7 +116,7 @@ def _count(db: Db, key: bytes, value: bytes) -> int:
     syntax="destkey:key sourcekey:key#1...",
 )
 def pfmerge(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    value, *others = [_value(db, key) for key in args[1:]]
+    value, *others = [_value(db, key) for key in [args[1], *dict.fromkeys(args[2:])]]
     sources = [other for other in others if other is not None]
     try:
         found = hyperloglog.merged(value or EMPTY, sources, db.encodings.hyperloglog_bytes)

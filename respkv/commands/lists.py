@@ -18,6 +18,7 @@ from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import LIST
 from respkv.reply import NULL_ARRAY, OK, Reply
+from respkv.reply_limit import Meter
 
 _SIDES: Final = {b"LEFT": True, b"RIGHT": False}
 _SOURCE: Final = KeySpec(1, 0, 1, ("RW", "access", "delete"))
@@ -307,7 +308,7 @@ def llen(db: Db, args: list[bytes], ctx: Context) -> Reply:
 def lrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     start, stop = integer(args[2]), integer(args[3])
     value = db.collection(ListValue, args[1])
-    return [] if value is None else value.slice(*_range(start, stop, len(value)))
+    return [] if value is None else value.slice(*_range(start, stop, len(value)), Meter())
 
 
 @command(

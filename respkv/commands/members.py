@@ -15,6 +15,7 @@ from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.collections.values import Mapping
 from respkv.keyspace.db import Db
 from respkv.reply import Pairs, Reply
+from respkv.reply_limit import Meter
 
 REPEATED_MAX: Final = 1 << 20
 """A client may ask for so many random members, with repetitions."""
@@ -92,4 +93,7 @@ def random_members(db: Db, kind: type[Mapping], args: list[bytes], ctx: Context,
     if count < -REPEATED_MAX:
         raise errors.out_of_range()
     found = value.pick_several(count, ctx.rng) if count > 0 else value.pick_repeatedly(-count, ctx.rng)
-    return Pairs((member, value.get(member)) for member in found) if with_values else found
+    if not with_values:
+        return found
+    values = map(value.get, found)
+    return Pairs(zip(found, Meter().collect(values) if kind is HashValue else values, strict=True))

@@ -14,6 +14,7 @@ from respkv.commands.table import KeySpec, command, counted_keys
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import SET
+from respkv.keyspace.suspension import in_pieces
 from respkv.reply import OrderedSet, Reply
 
 # --- one set ---
@@ -75,7 +76,7 @@ def srem(db: Db, args: list[bytes], ctx: Context) -> Reply:
 )
 def smembers(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(SetValue, args[1])
-    return OrderedSet(() if value is None else value.fields())
+    return OrderedSet(() if value is None else value.listed_fields())
 
 
 @command(
@@ -227,36 +228,43 @@ def smove(db: Db, args: list[bytes], ctx: Context) -> Reply:
 # --- several sets ---
 
 
-def _sets(db: Db, keys: list[bytes]) -> list[SetValue | None]:
+def _sets(db: Db, keys: Iterable[bytes]) -> list[SetValue | None]:
     """Raises RespError (WRONGTYPE)."""
     return [db.collection(SetValue, key) for key in keys]
 
 
 def _common(db: Db, keys: list[bytes]) -> Iterable[bytes]:
     """The members that all of the sets have."""
+    keys = list(dict.fromkeys(keys))
     found = [value for value in _sets(db, keys) if value is not None]
     if len(found) < len(keys):
-        return ()
-    found.sort(key=len)
-    members: Iterable[bytes] = found[0].fields()
-    for value in found[1:]:
-        members = filter(value.__contains__, members)
-    return members
+        return
+    smallest, *others = sorted(found, key=len)
+    for members in in_pieces(smallest.fields(), db.suspender.check):
+        for value in others:
+            members = list(filter(value.__contains__, members))
+        yield from members
 
 
 def _union(db: Db, keys: list[bytes]) -> Iterable[bytes]:
-    return set[bytes]().union(*[value.fields() for value in _sets(db, keys) if value is not None])
+    return set[bytes]().union(*[value.fields() for value in _sets(db, dict.fromkeys(keys)) if value is not None])
 
 
 def _difference(db: Db, keys: list[bytes]) -> Iterable[bytes]:
     """The members of the first set that none of the others has."""
-    first, *others = _sets(db, keys)
+    first, *others = _sets(db, [keys[0], *dict.fromkeys(keys[1:])])
     members = set(() if first is None else first.fields())
     for value in others:
         if value is not None:
             smaller = len(value) < len(members)
             members.difference_update(value.fields() if smaller else [each for each in members if each in value])
     return members
+
+
+def _listed(db: Db, members: Iterable[bytes]) -> OrderedSet:
+    """The reply with these members: a few integers are in ascending order, as in Redis."""
+    found = list(members)
+    return OrderedSet(db.encodings.as_intset(found, len(found)) or found)
 
 
 def _store(db: Db, args: list[bytes], combine: Callable[[Db, list[bytes]], Iterable[bytes]], event: bytes) -> int:
@@ -285,7 +293,7 @@ _ALL_COMPLEXITY = "O(N) for N members in all"
     syntax="key...",
 )
 def sinter(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return OrderedSet(_common(db, args[1:]))
+    return _listed(db, _common(db, args[1:]))
 
 
 @command(
@@ -341,7 +349,7 @@ def sintercard(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax="key...",
 )
 def sunion(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return OrderedSet(_union(db, args[1:]))
+    return _listed(db, _union(db, args[1:]))
 
 
 @command(
@@ -374,7 +382,7 @@ def sunionstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax="key...",
 )
 def sdiff(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return OrderedSet(_difference(db, args[1:]))
+    return _listed(db, _difference(db, args[1:]))
 
 
 @command(

@@ -18,6 +18,7 @@ from respkv.commands.table import KeySpec, command
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.db import Db
 from respkv.reply import Pairs, Reply
+from respkv.reply_limit import Meter
 
 Cut = tuple[float | None, bytes] | None
 """The least score and name that are behind it. Without a score names alone count. None: the end of the order."""
@@ -159,8 +160,8 @@ def _zrange(db: Db, args: list[bytes], by: bytes | None, reverse: bool | None) -
     value, start, end = _select(db, args[1], args[2], args[3], options)
     step = -1 if options.reverse else 1
     if options.with_scores:
-        return Pairs([] if value is None else value.slice(start, end)[::step])
-    return [] if value is None else value.names(start, end)[::step]
+        return Pairs([] if value is None else value.slice(start, end, Meter())[::step])
+    return [] if value is None else value.names(start, end, Meter())[::step]
 
 
 _SORT_BY: Final = "[sortby: BYSCORE | BYLEX]"

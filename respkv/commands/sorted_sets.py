@@ -20,6 +20,7 @@ from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import SORTED_SET
 from respkv.reply import NULL_ARRAY, Pairs, Reply
+from respkv.reply_limit import Meter
 
 _OPTIONS: Final = frozenset((b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
 
@@ -266,10 +267,10 @@ def pop(db: Db, key: bytes, count: int, *, highest: bool) -> list[tuple[bytes, f
     if value is None or not count:
         return []
     if highest:
-        found = value.take(max(0, len(value) - count), count)
+        found = value.take(max(0, len(value) - count), count, Meter())
         found.reverse()
     else:
-        found = value.take(0, count)
+        found = value.take(0, count, Meter())
     notify_removal(db, SortedSetValue, b"zpopmax" if highest else b"zpopmin", key)
     return found
 

@@ -21,6 +21,9 @@ Source = SetValue | SortedSetValue
 Aggregate = Callable[[float, float], float]
 Scores = dict[bytes, float]
 
+_SOURCES_UNCHECKED: Final = 16
+"""With more sources than this, the lookups for one member are worth a check for suspension."""
+
 
 def _number(value: float) -> float:
     return 0.0 if isnan(value) else value
@@ -104,22 +107,25 @@ def _present(asked: _Asked) -> list[tuple[Source, float]]:
     return sorted(((source, weight) for source, weight in pairs if source is not None), key=lambda pair: len(pair[0]))
 
 
-def _union(asked: _Asked) -> Scores:
+def _union(db: Db, asked: _Asked) -> Scores:
     found: Scores = {}
     for source, weight in _present(asked):
+        db.suspender.check()
         for member, score in source.items():
             own = _number(asked.weighed(score, weight))
             found[member] = asked.aggregate(found[member], own) if member in found else own
     return found
 
 
-def _intersection(asked: _Asked) -> Scores:
+def _intersection(db: Db, asked: _Asked) -> Scores:
     present, found = _present(asked), Scores()
     if len(present) < len(asked.sources):
         return found
     (first, first_weight), *others = present
     for member, first_score in first.items():
         total = _number(asked.weighed(first_score, first_weight))
+        if len(others) > _SOURCES_UNCHECKED:
+            db.suspender.check()
         for source, weight in others:
             score = source.get(member)
             if score is None:
@@ -130,13 +136,14 @@ def _intersection(asked: _Asked) -> Scores:
     return found
 
 
-def _difference(asked: _Asked) -> Scores:
+def _difference(db: Db, asked: _Asked) -> Scores:
     """The members of the first source that no other one has."""
     first, *others = asked.sources
     found = Scores(() if first is None else first.items())
     if isinstance(first, SetValue):
         found = dict.fromkeys(found, 1.0)
     for source in others:
+        db.suspender.check()
         if source is not None:
             for member in list(filter(source.__contains__, found)) if len(source) > len(found) else source.fields():
                 found.pop(member, None)
@@ -171,7 +178,7 @@ _DIFFERENCE: Final = "O(L + (N-K)log(N)) for L members in all, N of them in the 
 )
 def zunion(db: Db, args: list[bytes], ctx: Context) -> Reply:
     asked = _asked(db, args, 1, "zunion")
-    return _reply(asked, _union(asked))
+    return _reply(asked, _union(db, asked))
 
 
 @command(
@@ -187,7 +194,7 @@ def zunion(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax=_STORE_SYNTAX,
 )
 def zunionstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return store(db, SortedSetValue, b"zunionstore", args[1], _union(_asked(db, args, 2, "zunionstore")))
+    return store(db, SortedSetValue, b"zunionstore", args[1], _union(db, _asked(db, args, 2, "zunionstore")))
 
 
 @command(
@@ -203,7 +210,7 @@ def zunionstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
 )
 def zinter(db: Db, args: list[bytes], ctx: Context) -> Reply:
     asked = _asked(db, args, 1, "zinter")
-    return _reply(asked, _intersection(asked))
+    return _reply(asked, _intersection(db, asked))
 
 
 @command(
@@ -219,7 +226,7 @@ def zinter(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax=_STORE_SYNTAX,
 )
 def zinterstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return store(db, SortedSetValue, b"zinterstore", args[1], _intersection(_asked(db, args, 2, "zinterstore")))
+    return store(db, SortedSetValue, b"zinterstore", args[1], _intersection(db, _asked(db, args, 2, "zinterstore")))
 
 
 @command(
@@ -243,7 +250,7 @@ def zintercard(db: Db, args: list[bytes], ctx: Context) -> Reply:
     present = [source for source in sources if source is not None]
     if len(present) < len(sources):
         return 0
-    first, *others = sorted(present, key=len)
+    first, *others = sorted({source.key: source for source in present}.values(), key=len)
     common = (1 for member in first.fields() if all(member in source for source in others))
     return sum(islice(common, limit or None))
 
@@ -261,7 +268,7 @@ def zintercard(db: Db, args: list[bytes], ctx: Context) -> Reply:
 )
 def zdiff(db: Db, args: list[bytes], ctx: Context) -> Reply:
     asked = _asked(db, args, 1, "zdiff")
-    return _reply(asked, _difference(asked))
+    return _reply(asked, _difference(db, asked))
 
 
 @command(
@@ -277,4 +284,4 @@ def zdiff(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax="destination:key numkeys:integer key#1...",
 )
 def zdiffstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return store(db, SortedSetValue, b"zdiffstore", args[1], _difference(_asked(db, args, 2, "zdiffstore")))
+    return store(db, SortedSetValue, b"zdiffstore", args[1], _difference(db, _asked(db, args, 2, "zdiffstore")))

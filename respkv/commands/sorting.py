@@ -19,10 +19,11 @@ from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.db import Db
-from respkv.keyspace.suspension import mapped_in_pieces, sorted_in_pieces
+from respkv.keyspace.suspension import in_pieces, mapped_in_pieces, sorted_in_pieces
 from respkv.keyspace.system import RESERVED
 from respkv.keyspace.values import KEY_BYTES_MAX
 from respkv.reply import Reply, RespError
+from respkv.reply_limit import Meter
 
 _FLAGS = ("RO", "access")
 _PATTERN_KEYS = KeySpec(0, 0, 0, _FLAGS, "The keys that `BY` and `GET` name after each element")
@@ -114,7 +115,7 @@ def _elements(db: Db, key: bytes, order: _Order) -> list[bytes]:
     if not order.sorts:
         return _part(value, length - stop, length - start)[::-1] if order.descends else _part(value, start, stop)
     elements = _part(value, 0, length)
-    weights = elements if order.by is None else _look_up(db, order.by, elements)
+    weights = elements if order.by is None else _look_up(db, order.by, elements, Meter())
     weight_of: Callable[[int], Any]
     if not order.alpha:
         numbers = _numbers(db, weights)
@@ -148,20 +149,23 @@ def _number(text: bytes | None) -> float:
     return double(text.lstrip()) if text else 0.0
 
 
-def _look_up(db: Db, pattern: bytes, elements: Sequence[bytes]) -> Sequence[bytes | None]:
+def _look_up(db: Db, pattern: bytes, elements: Sequence[bytes], meter: Meter) -> Sequence[bytes | None]:
     """What the keys hold that `pattern` names with each element in the place of its `*`: strings, or behind `->` a
-    field of hashes. `#` is the element itself."""
+    field of hashes. `#` is the element itself. Raises RespError at the reply size limit."""
+    db.pages.check()
     if pattern == b"#":
+        meter.add_strings(elements)
         return elements
     before, star, behind = pattern.partition(b"*")
-    if not star:
-        return [None] * len(elements)
     after, _, field = behind.partition(b"->")
     if not field:
         after = behind
-    return mapped_in_pieces(
-        lambda element: _value(db, b"%b%b%b" % (before, element, after), field), elements, db.pages.check
-    )
+    if not star or len(before) + len(after) > KEY_BYTES_MAX:
+        return meter.collect([None] * len(elements))
+    found: list[bytes | None] = []
+    for piece in in_pieces(elements, db.pages.check):
+        found += meter.collect(_value(db, b"%b%b%b" % (before, element, after), field) for element in piece)
+    return found
 
 
 def _value(db: Db, key: bytes, field: bytes) -> bytes | None:
@@ -179,7 +183,8 @@ def _sort(db: Db, key: bytes, order: _Order) -> list[bytes | None]:
     elements = _elements(db, key, order)
     if not order.gets:
         return list(elements)
-    columns = [_look_up(db, pattern, elements) for pattern in order.gets]
+    meter = Meter()
+    columns = [_look_up(db, pattern, elements, meter) for pattern in order.gets]
     return [value for row in zip(*columns, strict=True) for value in row]
 
 

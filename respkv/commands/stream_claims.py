@@ -18,6 +18,7 @@ from respkv.keyspace.collections.rows import ID_MIN
 from respkv.keyspace.collections.streams import Pending
 from respkv.keyspace.db import Db
 from respkv.reply import Reply, RespError
+from respkv.reply_limit import Meter
 
 _ATTEMPTS: Final = 10  # so many pending entries are looked at by XAUTOCLAIM for each that it may claim
 _CLAIMED: Final = 100
@@ -91,6 +92,7 @@ def xclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
         group = group._replace(last_id=claim.last_id)
         stream.set_group(group)
     found: list[Reply] = []
+    meter = Meter()
     for entry_id in claim.ids:
         entry, pending = stream.entry(entry_id), stream.pending_entry(group, entry_id)
         if entry is None:
@@ -106,7 +108,7 @@ def xclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
         deliveries = pending.deliveries + (not claim.only_ids) if claim.deliveries is None else claim.deliveries
         delivered_ms = now_ms if claim.delivered_ms is None else claim.delivered_ms
         stream.set_pending(group, Pending(entry_id, args[3], delivered_ms, deliveries))
-        found.append(shown(entry_id) if claim.only_ids else entry_reply(entry))
+        found.append(shown(entry_id) if claim.only_ids else meter.add(entry_reply(entry)))
     return found
 
 
@@ -143,7 +145,7 @@ def xautoclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
     claimed: list[Reply] = []
     deleted: list[Reply] = []
     looked_at = list(islice(stream.pending(group, start), count * _ATTEMPTS + 1))
-    following = b"0-0"
+    following, meter = b"0-0", Meter()
     for place, pending in enumerate(looked_at):
         if place == count * _ATTEMPTS or len(claimed) + len(deleted) == count:
             following = shown(pending.id)
@@ -156,7 +158,7 @@ def xautoclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
             see(db, stream, group, args[3], args[1], active=True)
             deliveries = pending.deliveries + (not only_ids)
             stream.set_pending(group, Pending(pending.id, args[3], now_ms, deliveries))
-            claimed.append(shown(pending.id) if only_ids else entry_reply(entry))
+            claimed.append(shown(pending.id) if only_ids else meter.add(entry_reply(entry)))
     return [following, claimed, deleted]
 
 

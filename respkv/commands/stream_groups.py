@@ -11,7 +11,7 @@ from respkv import errors
 from respkv.commands.args import INT_MAX, integer
 from respkv.commands.context import Context
 from respkv.commands.stream_ids import after, parse_bound, parse_end, parse_id, parse_start, shown
-from respkv.commands.streams import entry_reply, first_id, read_reply, reading_of
+from respkv.commands.streams import Reading, entry_reply, first_id, metered, read_reply, reading_of
 from respkv.commands.table import KeySpec, command, run_subcommand
 from respkv.errors import quoted
 from respkv.keyspace.collections.rows import ID_MIN
@@ -20,6 +20,7 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.events import STREAM
 from respkv.keyspace.system import client_key
 from respkv.reply import NULL_ARRAY, OK, Reply, RespError
+from respkv.reply_limit import Meter
 
 _CREATE_WORDS_MAX: Final = 8
 
@@ -49,13 +50,17 @@ def find_group(db: Db, key: bytes, name: bytes, suffix: str = "") -> tuple[Strea
 def has_gaps(stream: StreamValue, start: bytes) -> bool:
     """Whether an entry from id `start` on may have been deleted."""
     deleted = stream.max_deleted_id
-    return len(stream) > 0 and deleted != ID_MIN and first_id(stream) <= deleted and start <= deleted
+    return len(stream) > 0 and deleted != ID_MIN and start <= deleted
 
 
 def entries_up_to(stream: StreamValue, entry_id: bytes) -> int | None:
     """How many entries that were ever added have an id up to this one; None if that cannot be known."""
     added, length = stream.entries_added, len(stream)
-    if not added or (not length and entry_id <= stream.last_id) or entry_id == stream.last_id:
+    if not added or (not length and entry_id <= stream.last_id):
+        return added
+    if ID_MIN != entry_id < stream.max_deleted_id:
+        return None
+    if entry_id == stream.last_id:
         return added
     first = first_id(stream)
     if entry_id > stream.last_id or entry_id > first or ID_MIN != stream.max_deleted_id >= first:
@@ -65,17 +70,19 @@ def entries_up_to(stream: StreamValue, entry_id: bytes) -> int | None:
 
 def lag(stream: StreamValue, group: Group) -> int | None:
     """How many entries the group has still to read; None if that cannot be known."""
-    if not stream.entries_added:
+    if not stream.entries_added or not len(stream):
         return 0
+    if max(group.last_id, stream.max_deleted_id) < first_id(stream):  # all that it has read was trimmed
+        return len(stream)
     read = group.entries_read
     if read is None or has_gaps(stream, group.last_id):
         read = entries_up_to(stream, group.last_id)
     return None if read is None else stream.entries_added - read
 
 
-def _having_read(stream: StreamValue, group: Group, entry_id: bytes) -> Group:
-    """The group when it has been given this entry, which is behind its last one."""
-    if group.entries_read is not None and not has_gaps(stream, entry_id):
+def _having_read(stream: StreamValue, group: Group, entry_id: bytes, first: bytes) -> Group:
+    """The group after this entry, the next one, was delivered to it. `first` is the id of the stream's first entry."""
+    if group.entries_read is not None and group.last_id >= first and not has_gaps(stream, group.last_id):
         read: int | None = group.entries_read + 1
     else:
         read = entries_up_to(stream, entry_id)
@@ -123,16 +130,18 @@ def xreadgroup(db: Db, args: list[bytes], ctx: Context) -> Reply:
         start = ID_MAX if text == b">" else parse_id(text)
         starts.append(None if start == ID_MAX else start)
     found: list[tuple[bytes, list[Reply]]] = []
+    meter = Meter()
     for key, last in zip(reading.keys, starts, strict=True):
+        db.suspender.check()
         stream, group = find_group(db, key, name)
         if last is not None:
             see(db, stream, group, reading.consumer, key)
-            found.append((key, _history(db, stream, group, reading.consumer, after(last), reading.limit)))
+            found.append((key, _history(db, stream, group, reading, after(last), meter)))
             continue
         first, limit = after(group.last_id), reading.limit or None
-        claimed = [] if reading.claim_ms is None else _idle(db, stream, group, reading.claim_ms, limit)
+        claimed = [] if reading.claim_ms is None else _idle(db, stream, group, reading.claim_ms, limit, meter)
         entries = [] if first is None else stream.entries(first)
-        given = list(islice(entries, limit and limit - len(claimed)))
+        given = list(metered(islice(entries, limit and limit - len(claimed)), meter))
         if not claimed and not given:
             continue
         see(db, stream, group, reading.consumer, key, active=True)
@@ -143,12 +152,19 @@ def xreadgroup(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return read_reply(found)
 
 
-def _idle(db: Db, stream: StreamValue, group: Group, idle_ms: int, limit: int | None) -> list[tuple[Entry, Pending]]:
+def _idle(
+    db: Db, stream: StreamValue, group: Group, idle_ms: int, limit: int | None, meter: Meter
+) -> list[tuple[Entry, Pending]]:
     """Pending entries that were delivered so long ago, the longest first, as far as they are still there."""
     latest_ms = now_ms_of(db) - idle_ms
     due = sorted((each for each in stream.pending(group) if each.delivered_ms <= latest_ms), key=_delivered)
     entries = ((stream.entry(each.id), each) for each in due)
-    return list(islice(((entry, pending) for entry, pending in entries if entry is not None), limit))
+    present = ((entry, pending) for entry, pending in entries if entry is not None)
+    found = []
+    for entry, pending in islice(present, limit):
+        meter.add(entry_reply(entry))
+        found.append((entry, pending))
+    return found
 
 
 def _delivered(pending: Pending) -> int:
@@ -165,28 +181,30 @@ def _claim(db: Db, stream: StreamValue, group: Group, consumer: bytes, entry: En
 def _give(
     db: Db, stream: StreamValue, group: Group, consumer: bytes, entries: list[Entry], *, acknowledged: bool
 ) -> None:
+    first = first_id(stream)
     for entry in entries:
-        group = _having_read(stream, group, entry.id)
+        group = _having_read(stream, group, entry.id, first)
         if not acknowledged:
             stream.set_pending(group, Pending(entry.id, consumer, now_ms_of(db), 1))
     stream.set_group(group)
 
 
 def _history(
-    db: Db, stream: StreamValue, group: Group, consumer: bytes, start: bytes | None, limit: int
+    db: Db, stream: StreamValue, group: Group, reading: Reading, start: bytes | None, meter: Meter
 ) -> list[Reply]:
     """Entries that the consumer was given and has not acknowledged; null in the place of deleted ones."""
     if start is None:
         return []
+    consumer, limit = reading.consumer, reading.limit
     own = (each for each in stream.pending(group, start) if each.owner == consumer)
     replies: list[Reply] = []
     for pending in list(islice(own, limit) if limit else own):
         entry = stream.entry(pending.id)
         if entry is None:
-            replies.append([shown(pending.id), NULL_ARRAY])
+            replies.append(meter.add([shown(pending.id), NULL_ARRAY]))
         else:
             stream.set_pending(group, Pending(entry.id, consumer, now_ms_of(db), pending.deliveries + 1))
-            replies.append(entry_reply(entry))
+            replies.append(meter.add(entry_reply(entry)))
     return replies
 
 
@@ -334,7 +352,7 @@ def xgroup_create(db: Db, args: list[bytes], ctx: Context) -> Reply:
     last_id = stream.last_id if args[4] == b"$" else parse_id(args[4])
     if stream.group(args[3]) is not None:
         raise RespError("BUSYGROUP Consumer Group name already exists")
-    stream.make_group(args[3], last_id, read)
+    stream.make_group(args[3], last_id, read and min(read, stream.entries_added))
     db.notify(STREAM, b"xgroup-create", args[2])
     return OK
 
@@ -355,7 +373,7 @@ def xgroup_setid(db: Db, args: list[bytes], ctx: Context) -> Reply:
     read, _ = _entries_read(args, may_make=False)
     stream, group = _group_of(db, args)
     last_id = stream.last_id if args[4] == b"$" else parse_bound(args[4])
-    stream.set_group(group._replace(last_id=last_id, entries_read=read))
+    stream.set_group(group._replace(last_id=last_id, entries_read=read and min(read, stream.entries_added)))
     db.notify(STREAM, b"xgroup-setid", args[2])
     return OK
 

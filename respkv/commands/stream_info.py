@@ -11,11 +11,12 @@ from respkv.commands.args import integer
 from respkv.commands.context import Context
 from respkv.commands.stream_groups import lag, no_such_group
 from respkv.commands.stream_ids import shown
-from respkv.commands.streams import entry_reply, first_id
+from respkv.commands.streams import entry_reply, first_id, metered
 from respkv.commands.table import command, run_subcommand
 from respkv.keyspace.collections.streams import Consumer, Group, Pending, StreamValue
 from respkv.keyspace.db import Db
 from respkv.reply import Reply
+from respkv.reply_limit import Meter
 
 _SHOWN = 10
 
@@ -77,7 +78,7 @@ def xinfo_stream(db: Db, args: list[bytes], ctx: Context) -> Reply:
         found[b"first-entry"] = next(map(entry_reply, stream.entries()), None)
         found[b"last-entry"] = next(map(entry_reply, stream.entries_backwards()), None)
         return found
-    found[b"entries"] = list(map(entry_reply, islice(stream.entries(), count or None)))
+    found[b"entries"] = list(map(entry_reply, metered(islice(stream.entries(), count or None), Meter())))
     found[b"groups"] = [_full_group(stream, group, count or None) for group in stream.groups()]
     return found
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -17,8 +17,10 @@ from respkv.keyspace.collections.streams import ID_MAX, Entry, StreamValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import STREAM
 from respkv.reply import NULL_ARRAY, OK, PairMap, Reply
+from respkv.reply_limit import ELEMENT_BYTES, Meter
 
 _PARTS_MAX: Final = 100
+_ENTRY_BYTES: Final = 3 * ELEMENT_BYTES  # an entry in a reply: its array, its id and the array of its fields
 
 _TRIM_SYNTAX: Final = (
     "(strategy: MAXLEN | MINID@6.2.0) [operator: equal==|approximately=~] threshold [LIMIT count:integer@6.2.0]"
@@ -28,6 +30,13 @@ _REFERENCES_HISTORY: Final = "8.2.0 Takes `KEEPREF`, `DELREF` and `ACKED`"
 
 def entry_reply(entry: Entry) -> list[Reply]:
     return [shown(entry.id), entry.fields]
+
+
+def metered(entries: Iterable[Entry], meter: Meter) -> Iterator[Entry]:
+    """Counts entries for a reply as they are loaded. Raises RespError at the reply size limit."""
+    for entry in entries:
+        meter.add_strings(entry.fields, other_bytes=_ENTRY_BYTES)
+        yield entry
 
 
 def first_id(stream: StreamValue) -> bytes:
@@ -264,7 +273,7 @@ def _range(db: Db, args: list[bytes], start: bytes, end: bytes, *, backwards: bo
     if not count:
         return NULL_ARRAY
     entries = stream.entries_backwards(first, last) if backwards else stream.entries(first, last)
-    return list(map(entry_reply, entries if count < 0 else islice(entries, count)))
+    return list(map(entry_reply, metered(entries if count < 0 else islice(entries, count), Meter())))
 
 
 _RANGE_COMPLEXITY: Final = "O(N) for N entries returned"
@@ -393,12 +402,14 @@ def read_reply(found: Iterable[tuple[bytes, list[Reply]]]) -> Reply:
 def xread(db: Db, args: list[bytes], ctx: Context) -> Reply:
     reading = reading_of(args)
     found: list[tuple[bytes, list[Reply]]] = []
+    meter = Meter()
     starts = [read_from(db, key, text) for key, text in zip(reading.keys, reading.ids, strict=True)]
     for key, last in zip(reading.keys, starts, strict=True):
         stream, start = db.collection(StreamValue, key), after(last)
         if stream is not None and start is not None:
-            entries = stream.entries(start)
-            replies: list[Reply] = list(map(entry_reply, islice(entries, reading.limit) if reading.limit else entries))
+            db.suspender.check()
+            entries = islice(stream.entries(start), reading.limit or None)
+            replies: list[Reply] = list(map(entry_reply, metered(entries, meter)))
             if replies:
                 found.append((key, replies))
     return read_reply(found)

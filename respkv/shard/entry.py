@@ -23,6 +23,7 @@ import msgspec
 
 from respkv.cluster import codec
 from respkv.keyspace.system import BUCKETS
+from respkv.reply_limit import ELEMENT_BYTES, size_of
 from respkv.shard.runs import Puts
 from respkv.storage.batch import Columns
 from respkv.storage.record import OVERHEAD_BYTES
@@ -101,7 +102,7 @@ def columns_of(writes: Sequence[Written | Puts]) -> Columns:
 
 def encode_replies(replies: list[Any]) -> bytes:
     """For `Origin.replies`."""
-    if not replies or sum([len(reply) for reply in replies if type(reply) is bytes]) > REPLIES_BYTES_MAX:
+    if not replies or size_of(replies) > (1 + ELEMENT_BYTES) * REPLIES_BYTES_MAX:  # an element takes a byte or more
         return b""
     encoded = codec.encode(replies)
     return encoded if len(encoded) <= REPLIES_BYTES_MAX else b""

@@ -20,10 +20,11 @@ import respkv.commands  # noqa: F401  (fills the table)
 from respkv.commands.context import Context
 from respkv.commands.table import resolve
 from respkv.keyspace.collections.lists import ListValue
+from respkv.keyspace.collections.streams import GROUP
 from respkv.keyspace.db import Db
 from respkv.keyspace.rdb import load
 from respkv.keyspace.system import LAYOUT
-from respkv.keyspace.values import SET, InDoubt
+from respkv.keyspace.values import SET, STREAM, InDoubt
 from respkv.reply import Decimal, NullArray, OrderedSet, PairMap, Pairs, RespError, Simple
 from respkv.storage.bitcask import Bitcask
 from tests.unit.one_shard import writing
@@ -35,6 +36,7 @@ _IN_NO_ORDER = frozenset(
 )
 _TIME_MIN = 1 << 40
 _LATER_FIELDS = frozenset((b"inactive", b"active-time"))  # of XINFO since Redis 7.2
+_LAG_FIELDS = (b"entries-read", b"lag")  # Redis 7.0 miscounts them; test_later_versions.py compares them
 LIST_KEY = b"list"  # holds another type than a string on both sides
 
 
@@ -202,18 +204,25 @@ def _without_times(reply: Any) -> Any:
         reply = [*reply[:at], *reply[at + 2 :]]
     found = [_without_times(each) for each in reply]
     for at, name in enumerate(found[:-1]):
-        if name in (b"idle", b"seen-time", b"radix-tree-keys", b"radix-tree-nodes"):
+        if name in (b"idle", b"seen-time", b"radix-tree-keys", b"radix-tree-nodes", *_LAG_FIELDS):
             found[at + 1] = "any"
     return found
+
+
+def _dumped(reply: bytes) -> Any:
+    """The part of a DUMP payload that must be equal on both sides."""
+    value = load(reply, 1 << 30)
+    content = sorted(value.content) if value.type == SET else _without_times(value.content)
+    if value.type == STREAM:  # as for `_LAG_FIELDS`: the last item of a group's row is `entries-read`
+        content[2] = [[key, row[:-1] if key.startswith(GROUP) else row] for key, row in content[2]]
+    return value._replace(content=content)
 
 
 def comparable(args: Command, reply: Any) -> Any:
     """The part of a reply that must be equal on both sides."""
     name = args[0].upper()
     if name == b"DUMP" and type(reply) is bytes:
-        value = load(reply, 1 << 30)
-        content = sorted(value.content) if value.type == SET else _without_times(value.content)
-        return value._replace(content=content)
+        return _dumped(reply)
     if isinstance(reply, tuple):
         return reply
     if name == b"XINFO":

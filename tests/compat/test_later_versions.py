@@ -93,3 +93,25 @@ def test_strings(redis: Target, ours: Target, script: list[Command]) -> None:
 @given(script=st.lists(streams, max_size=40))
 def test_streams(redis: Target, ours: Target, script: list[Command]) -> None:
     assert_same(redis, ours, script)
+
+
+small_ids = st.integers(0, 9).map(b"%d-0".__mod__)
+lag_changes = st.one_of(
+    st.just([b"XADD", b"s", b"0-*", b"f", b"1"]),
+    call(words(b"XADD"), st.just(b"s"), small_ids, st.just([b"f", b"1"])),
+    call(words(b"XDEL"), st.just(b"s"), small_ids),
+    call(words(b"XTRIM"), st.just([b"s", b"MAXLEN"]), st.integers(0, 3).map(b"%d".__mod__)),
+    st.just(b"XREADGROUP GROUP g c COUNT 1 STREAMS s >".split()),
+    call(words(b"XGROUP"), st.just([b"SETID", b"s", b"g"]), small_ids, st.sampled_from([[], [b"ENTRIESREAD", b"5"]])),
+)
+
+
+@settings(suppress_health_check=list(HealthCheck))
+@given(changes=st.lists(lag_changes, max_size=20))
+def test_lag_of_a_group(redis: Target, ours: Target, changes: list[Command]) -> None:
+    script = [b"XGROUP CREATE s g 0 MKSTREAM".split(), b"XGROUP CREATECONSUMER s g c".split()]
+    for change in changes:
+        script += [change, b"XINFO GROUPS s".split()]
+    redis.reset()
+    ours.reset()
+    assert ours.run(script) == redis.run(script)

@@ -140,3 +140,12 @@ def test_what_watchers_hear(shard: OneShard) -> None:
         shard(line)
     events = b"xadd xadd xtrim xgroup-create xgroup-createconsumer xdel xsetid".split()
     assert [event for _, event, _ in observer.events] == events
+
+
+def test_lag_does_not_count_trimmed_entries(tmp_path: Path) -> None:
+    run, read = OneShard(tmp_path), "XREADGROUP GROUP g c COUNT 1 STREAMS s >"
+    for line in (*["XADD s * a 1"] * 5, "XGROUP CREATE s g 0", read, "XTRIM s MAXLEN 1"):
+        run(line)
+    assert run("XINFO GROUPS s")[0][b"lag"] == 1
+    run(read)
+    assert run("XINFO GROUPS s")[0][b"lag"] == 0

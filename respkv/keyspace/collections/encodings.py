@@ -12,11 +12,14 @@ A HyperLogLog is sparse up to `hyperloglog_bytes`, which does not show there.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
 from respkv.keyspace.collections.values import Collection, Mapping
 from respkv.keyspace.values import HASH, SET, SORTED_SET, STREAM
 
+_INTEGER_BYTES_MAX: Final = 20
 _NAMES: Final = {HASH: ("listpack", "hashtable"), SET: ("intset", "hashtable"), SORTED_SET: ("listpack", "skiplist")}
 
 
@@ -53,6 +56,13 @@ class Encodings(NamedTuple):
         )
         return _NAMES[kind][is_large]
 
+    def as_intset(self, members: Iterable[bytes], count: int) -> list[bytes] | None:
+        """The `count` members in ascending order if Redis would keep them as an intset, otherwise None."""
+        if count > self.set_items:
+            return None
+        integers = list(takewhile(_is_integer, members))
+        return sorted(integers, key=int) if len(integers) == count else None
+
     def is_large_with(self, record_type: int, count: int, field: bytes, value: Any) -> bool:
         """Whether a collection of `count` items is large if this is one of them."""
         if record_type == HASH:
@@ -64,8 +74,7 @@ class Encodings(NamedTuple):
 
 def _is_integer(text: bytes) -> bool:
     """Whether it is how an integer of 64 bits is written."""
-    try:
-        number = int(text)
-    except ValueError:
+    if len(text) > _INTEGER_BYTES_MAX or not text.removeprefix(b"-").isdigit():
         return False
+    number = int(text)
     return -(1 << 63) <= number < 1 << 63 and b"%d" % number == text

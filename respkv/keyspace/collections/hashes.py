@@ -10,6 +10,7 @@ from respkv.keyspace.collections.pages import Fields, earliest
 from respkv.keyspace.collections.tree import Node, Root, count_items
 from respkv.keyspace.collections.values import Mapping
 from respkv.keyspace.values import HASH, InDoubt
+from respkv.reply_limit import Meter
 
 _PAGE_COST: Final = 50  # to look at a page and to write it takes as long as to look at so many fields
 
@@ -34,6 +35,19 @@ class HashValue(Mapping):
                 raise InDoubt
             return None
         return value
+
+    def listed_items(self) -> dict[bytes, bytes]:
+        """All fields and values, for a reply. Raises RespError at the reply size limit."""
+        root: Any = self.root
+        if type(root) is not Root:
+            return dict(root.data)
+        items: dict[bytes, bytes] = {}
+        meter = Meter()
+        for page, _ in self._pages(root, 0):
+            meter.add_strings(page.data)
+            meter.add_strings(page.data.values())
+            items.update(page.data)
+        return items
 
     def expire_at_ms(self, field: bytes) -> int:
         """When a field expires; 0 if never."""

@@ -10,6 +10,7 @@ from respkv.keyspace.collections.pages import PAGE_ITEMS_MAX, Items, Page
 from respkv.keyspace.collections.tree import Root, count_items
 from respkv.keyspace.collections.values import Collection
 from respkv.keyspace.values import LIST
+from respkv.reply_limit import Meter
 
 _FEW: Final = 16  # a list of which less than that part remains is made anew
 _NEAR: Final = 16  # items that are removed at once, with no more than so many between them
@@ -29,8 +30,10 @@ class ListValue(Collection):
         return self
 
     def splice(self, start: int, removed: int, items: list[bytes], taken: list[bytes] | None = None) -> None:
-        """Puts `items` in the place of so many, which are there, from position `start` on. `taken` gets these."""
+        """Puts `items` in the place of so many, which are there, from position `start` on. `taken` gets these, for a
+        reply: raises RespError at the reply size limit."""
         self._change()
+        meter = None
         pages, root, left = self._db.pages, self.root, removed
         page: Any = root
         while left or items:
@@ -43,6 +46,9 @@ class ListValue(Collection):
                 page = pages.empty(root, node, at) if is_gone else pages.child(root, 0, node, at)
                 count_items(path, len(items) - here)
             page.splice(offset, here, items, taken)
+            if taken and here < removed:  # they span pages
+                meter = meter or Meter()
+                meter.add_strings(taken[len(taken) - here :])
             start, left, items = start + len(items), left - here, []
         if removed and not page.data:
             self._removed()
@@ -118,8 +124,8 @@ class ListValue(Collection):
             yield last, page.data[offset::-1]
             last -= offset + 1
 
-    def slice(self, start: int, stop: int) -> list[bytes]:
-        """The items from position `start` to before `stop`."""
+    def slice(self, start: int, stop: int, meter: Meter | None = None) -> list[bytes]:
+        """The items from position `start` to before `stop`. `meter` counts those of a large list as they are loaded."""
         root = self.root
         if not isinstance(root, Root):
             assert isinstance(root, Items)
@@ -127,7 +133,10 @@ class ListValue(Collection):
         found: list[bytes] = []
         if start < min(stop, len(root)):
             for page, offset in self._pages(root, 0, start):
-                found += page.data[offset : offset + stop - start - len(found)]
+                items = page.data[offset : offset + stop - start - len(found)]
+                if meter is not None:
+                    meter.add_strings(items)
+                found += items
                 if len(found) >= stop - start:
                     break
         return found

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import repeat
 from typing import Any
 
 from respkv.keyspace.collections.pages import Fields, Page
@@ -21,6 +23,16 @@ class SetValue(Mapping):
 
     def content(self) -> Any:
         return self.fields()
+
+    def listed_fields(self) -> Iterable[bytes]:
+        return self._as_intset() or super().listed_fields()
+
+    def _whole_scan(self) -> Iterable[tuple[bytes, Any]] | None:
+        members = self._as_intset()
+        return zip(members, repeat(True)) if members else super()._whole_scan()
+
+    def _as_intset(self) -> list[bytes] | None:
+        return self._db.encodings.as_intset(self.fields(), len(self))
 
     def add(self, member: bytes) -> bool:
         """Whether it is new."""

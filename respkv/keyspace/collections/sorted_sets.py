@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from respkv.checksum import crc32
@@ -10,6 +10,7 @@ from respkv.keyspace.collections.pages import Fields, Order, Page, Ranks
 from respkv.keyspace.collections.tree import Root, count_items
 from respkv.keyspace.collections.values import Mapping
 from respkv.keyspace.values import SORTED_SET
+from respkv.reply_limit import Meter
 
 
 class SortedSetValue(Mapping):
@@ -76,22 +77,33 @@ class SortedSetValue(Mapping):
         before: int = ranks.place_of(order)
         return before + sum([node.before(at) for node, at in path])
 
-    def slice(self, start: int, stop: int) -> list[tuple[bytes, float]]:
-        """The members from position `start` to before `stop`, with their scores."""
+    def listed_fields(self) -> Iterable[bytes]:
+        """From the highest score down, as ZRANDMEMBER lists a whole sorted set in Redis."""
+        return self.names(0, len(self), Meter())[::-1]
+
+    def _whole_scan(self) -> Iterable[tuple[bytes, Any]] | None:
+        if isinstance(self.root, Root) and self._db.encodings.of(self) != "listpack":
+            return None
+        return self.slice(0, len(self))
+
+    def slice(self, start: int, stop: int, meter: Meter | None = None) -> list[tuple[bytes, float]]:
+        """The members from position `start` to before `stop`, with their scores. `meter` counts those of a large sorted
+        set as they are loaded."""
         found: list[tuple[bytes, float]] = []
-        for ranks, first, end in self._ranks(start, stop):
+        for ranks, first, end in self._ranks(start, stop, meter):
             found += zip(ranks.members[first:end], ranks.scores[first:end], strict=True)
         return found
 
-    def names(self, start: int, stop: int) -> list[bytes]:
+    def names(self, start: int, stop: int, meter: Meter | None = None) -> list[bytes]:
         """The same without the scores."""
         found: list[bytes] = []
-        for ranks, first, end in self._ranks(start, stop):
+        for ranks, first, end in self._ranks(start, stop, meter):
             found += ranks.members[first:end]
         return found
 
-    def take(self, start: int, count: int) -> list[tuple[bytes, float]]:
-        """Removes and returns `count` members, or as many as there are, from position `start` on, with their scores."""
+    def take(self, start: int, count: int, meter: Meter | None = None) -> list[tuple[bytes, float]]:
+        """Removes and returns `count` members, or as many as there are, from position `start` on, with their scores.
+        `meter` is as for `slice`."""
         self._change()
         root = self.root
         if isinstance(root, Root):
@@ -103,6 +115,8 @@ class SortedSetValue(Mapping):
                 taken = ranks.take(offset, offset + count - len(found))
                 count_items(path, -len(taken))
                 found += taken
+                if meter is not None:
+                    meter.add_strings([member for member, _ in taken])
         else:
             assert isinstance(root, Fields)
             found = root.ranked().take(start, start + count)
@@ -112,7 +126,7 @@ class SortedSetValue(Mapping):
             remove(member)
         return found
 
-    def _ranks(self, start: int, stop: int) -> Iterator[tuple[Ranks, int, int]]:
+    def _ranks(self, start: int, stop: int, meter: Meter | None) -> Iterator[tuple[Ranks, int, int]]:
         """The pages in order with the members from position `start` to before `stop`, and which of theirs these are."""
         root = self.root
         if not isinstance(root, Root):
@@ -122,6 +136,8 @@ class SortedSetValue(Mapping):
         left = min(stop, len(root)) - start
         if left > 0:
             for ranks, first in self._pages(root, 1, start):
+                if meter is not None:
+                    meter.add_strings(ranks.members[first : first + left])
                 yield ranks, first, first + left
                 left -= len(ranks) - first
                 if left <= 0:

@@ -9,12 +9,14 @@ from __future__ import annotations
 import random
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from respkv.checksum import crc32
 from respkv.keyspace.collections.pages import Bound, Fields, Page
 from respkv.keyspace.collections.tree import Node, Path, Root, count_items
 from respkv.keyspace.values import PARTED
+from respkv.reply_limit import Meter
 
 if TYPE_CHECKING:
     from respkv.keyspace.db import Db
@@ -186,6 +188,18 @@ class Mapping(Collection):
         assert isinstance(root, Fields)
         return root.data
 
+    def listed_fields(self) -> Iterable[bytes]:
+        """`fields` for a reply, in Redis's order where it has one. Raises RespError at the reply size limit."""
+        root = self.root
+        if not isinstance(root, Root):
+            return self.fields()
+        fields: list[bytes] = []
+        meter = Meter()
+        for page, _ in self._pages(root, 0):
+            meter.add_strings(page.data)
+            fields += page.data
+        return fields
+
     def pick(self, rng: random.Random) -> bytes:
         """A field, each equally likely."""
         root = self.root
@@ -201,18 +215,21 @@ class Mapping(Collection):
             return [self.pick(rng)]
         total = len(self)
         if count >= total:
-            return list(self.fields())
+            return list(self.listed_fields())
         if isinstance(self.root, Root) and count * 8 < total:
             found: dict[bytes, None] = {}
+            meter = Meter()
             while len(found) < count:
-                found[self.pick(rng)] = None
+                if (field := self.pick(rng)) not in found:
+                    found[meter.add(field)] = None
             return list(found)
         return rng.sample(list(self.fields()), count)
 
     def pick_repeatedly(self, count: int, rng: random.Random) -> list[bytes]:
         """So many fields, each of them any one."""
         if isinstance(self.root, Root) and count * 8 < len(self):
-            return [self.pick(rng) for _ in range(count)]
+            meter = Meter()
+            return [meter.add(self.pick(rng)) for _ in range(count)]
         return rng.choices(list(self.fields()), k=count)
 
     def scan(self, cursor: int, count: int) -> tuple[int, list[tuple[bytes, Any]]]:
@@ -221,21 +238,25 @@ class Mapping(Collection):
         What is there from the first to the last call comes at least once: a cursor is the checksum from which on fields
         are wanted, and that never changes.
         """
-        root = self.root
-        if not isinstance(root, Root):
-            return 0, list(self.items()) if cursor == 0 else self._from(cursor)
+        root, whole = self.root, self._whole_scan()
+        if whole is not None:
+            return 0, [item for item in whole if crc32(item[0]) >= cursor] if cursor else list(whole)
+        assert isinstance(root, Root)
         found: list[tuple[bytes, Any]] = []
-        node_bound = cursor
+        node_bound, meter = cursor, Meter()
         while len(found) < count:
             page, following = self._page_from(root, node_bound)
-            found += [item for item in page.data.items() if crc32(item[0]) >= cursor]
+            items = [item for item in page.data.items() if crc32(item[0]) >= cursor]
+            meter.add(list(chain.from_iterable(items)))
+            found += items
             if following is None:
                 return 0, found
             node_bound = following
         return node_bound, found
 
-    def _from(self, cursor: int) -> list[tuple[bytes, Any]]:
-        return [item for item in self.items() if crc32(item[0]) >= cursor]
+    def _whole_scan(self) -> Iterable[tuple[bytes, Any]] | None:
+        """All items of a small collection, in Redis's order; None for a collection that is scanned page by page."""
+        return None if isinstance(self.root, Root) else self.items()
 
     def _page_from(self, root: Root, mark: int) -> tuple[Fields, int | None]:
         """The page for fields with this checksum, and the least one of the next page."""

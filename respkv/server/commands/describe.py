@@ -14,6 +14,7 @@ from respkv.commands.access import keys_and_access
 from respkv.commands.glob import matcher
 from respkv.commands.table import Spec, command, spec_keys
 from respkv.reply import Encoded, Reply
+from respkv.reply_limit import check_size, size_of
 from respkv.resp.encoder import encode
 from respkv.server.commands.containers import declare_help
 from respkv.server.dispatch.router import Call
@@ -81,8 +82,11 @@ def command_info(call: Call) -> Reply:
     names = call.args[2:]
     if not names:
         return command_(call)
-    specs = (named(call.server.renamed, name) for name in names)
-    return [None if spec is None else describe.info(spec) for spec in specs]
+    specs = [named(call.server.renamed, name) for name in names]
+    infos = {spec: None if spec is None else describe.info(spec) for spec in set(specs)}
+    sizes = {spec: size_of(info) for spec, info in infos.items()}
+    check_size(sum(map(sizes.__getitem__, specs)))
+    return [infos[spec] for spec in specs]
 
 
 @command(
@@ -101,7 +105,7 @@ def command_info(call: Call) -> Reply:
 def command_docs(call: Call) -> Reply:
     names = call.args[2:]
     specs = [named(call.server.renamed, name) for name in names] if names else _every(call)
-    return {spec.name.encode(): describe.docs(spec) for spec in specs if spec is not None}
+    return {spec.name.encode(): describe.docs(spec) for spec in dict.fromkeys(specs) if spec is not None}
 
 
 @command(
