@@ -28,6 +28,7 @@ from respkv.server.dispatch.blocking import BlockedCall
 from respkv.server.dispatch.scripts import Surroundings
 from respkv.server.events.changes import Feed
 from respkv.server.events.channels import Channels
+from respkv.server.events.flushes import log_script_flush
 from respkv.server.events.monitor import Monitors
 from respkv.server.events.notify import Notifier
 from respkv.server.events.outbox import Outbox
@@ -147,6 +148,7 @@ class Server:
         self.pending_bytes_max = 0
         for proposer in self.proposers:
             proposer.on_slow = self.timekeeper.applied_slowly
+            proposer.on_script_flush = partial(log_script_flush, proposer.shard)
         for replica in self.replicas:
             replica.machine.scripts.surroundings = Surroundings(self, replica.proposer.shard)
         config.watch(self._configure)

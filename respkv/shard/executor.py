@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import structlog
 
@@ -41,6 +41,7 @@ log = structlog.get_logger()
 LONG_RUN_S: Final = 0.05
 """The next run takes what is left then, so that heartbeats leave in between."""
 _NIL_IF_ABSENT: Final = frozenset(("get", "mget"))
+_FLUSHES: Final = frozenset((b"FLUSHALL", b"FLUSHDB"))
 _REMOVALS: Final = {EXPIRE_OP: expire_keys, EVICT_OP: evict_keys, SWEEP_OP: remove_orphans}
 
 
@@ -61,6 +62,15 @@ class EndedCommand(Exception):
     reply: RespError
 
 
+class ScriptFlush(NamedTuple):
+    """A FLUSHALL or FLUSHDB called by the script at `position` of a run. `user` is None for an unrestricted user."""
+
+    position: int
+    command: str
+    database: int
+    user: bytes | None
+
+
 @dataclass(slots=True, eq=False)
 class Result:
     """What a run has come to. All but the replies takes effect when its entry is applied."""
@@ -72,6 +82,7 @@ class Result:
     misses: int = 0
     slow: list[tuple[int, list[bytes], float]] = field(default_factory=list)  # (position, command, seconds)
     served: list[Served] = field(default_factory=list)  # clients that had waited
+    script_flushes: list[ScriptFlush] = field(default_factory=list)  # for the log
 
 
 class Executor:
@@ -242,7 +253,11 @@ class Executor:
     def _run_in_script(self, args: list[bytes], db: Db) -> Reply:
         if db.batch is None and db.cask.expires:
             self._machine.require_certainty([db.stored(key) for key in keys_of(args)])
-        return self.run_command(args, db)
+        reply = self.run_command(args, db)
+        if args[0] in _FLUSHES and isinstance(result := self._counts, Result) and not isinstance(reply, RespError):
+            flush = ScriptFlush(len(result.replies), args[0].decode().lower(), db.number, self.scripts.user)
+            result.script_flushes.append(flush)
+        return reply
 
     # -- operations that no client can name
 

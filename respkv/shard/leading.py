@@ -332,6 +332,9 @@ class Leading:
             for position, args, seconds in result.slow:
                 caller, token = sinks[position]
                 self._proposer.on_slow(caller.client_of(token), args, seconds)
+        for flush in result.script_flushes:
+            caller, token = [sink for batch in batches for sink in batch.sinks][flush.position]
+            self._proposer.on_script_flush(caller.client_of(token), flush)
         self._leave_rest(batches, len(result.replies))
         if self._running:  # it took long, and so may its replies
             sinks, check = [sink for batch in batches for sink in batch.sinks], self._machine.suspender.check

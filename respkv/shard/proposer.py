@@ -32,6 +32,7 @@ from respkv.reply import RespError
 from respkv.shard.applying import Applying
 from respkv.shard.batches import Caller, Gathering
 from respkv.shard.blocked import Blocked
+from respkv.shard.executor import ScriptFlush
 from respkv.shard.forwarding import Forwarding
 from respkv.shard.leadership import Leadership
 from respkv.shard.leading import Leading
@@ -120,6 +121,7 @@ class Proposer(Gathering):
         self.reads = reads = Reads(self)
         self.read, self.read_long = reads.add, reads.add_long
         self.on_slow: Callable[[Any, list[bytes], float], None] = lambda client, args, seconds: None
+        self.on_script_flush: Callable[[Any, ScriptFlush], None] = lambda client, flush: None
         self.leading = None if group is None else Leading(self, group, pace or Pace())
         self.forwarding = Forwarding(shard.id, self, self.outcomes, self.reads, leadership, send=send)
         self.requests = Requests(self)
@@ -189,7 +191,7 @@ class Proposer(Gathering):
         """Sets what speaks against writes for want of `resource` (None: nothing). The strictest refusal counts."""
         self.refusals[resource] = refusal
         self.refusal = strictest(self.refusals.values())
-        self.want = strictest((self.refusals["disk"], self.refusals["memory"]))
+        self.want = strictest((self.refusals["disk"], self.refusals.get("files"), self.refusals["memory"]))
 
     @property
     def leads(self) -> bool:

@@ -97,6 +97,18 @@ def test_a_deleted_user_is_disconnected_while_listening(admin: Wire, worker: Wir
     assert b"secret" not in worker.rest()
 
 
+@pytest.mark.parametrize("command", BLOCKING)
+@pytest.mark.parametrize("rules", ["resetkeys ~other", "-@blocking"])
+def test_a_blocked_command_fails_when_its_rights_are_withdrawn(
+    node: NodeProcess, admin: Wire, worker: Wire, command: str, rules: str
+) -> None:
+    block(node, worker, command)
+    assert admin(f"ACL SETUSER worker {rules}") == b"OK"
+    assert_not_served(node, command)
+    assert str(worker.reply()).startswith("NOPERM")
+    assert worker("PING") == b"PONG"
+
+
 def test_a_user_that_is_switched_off_keeps_its_connections_as_in_redis(
     node: NodeProcess, admin: Wire, worker: Wire
 ) -> None:
@@ -176,6 +188,19 @@ def test_a_flush_is_logged_once_with_user_and_address(
     assert [(event["command"], event["database"]) for event in events] == logged
     address = "{}:{}".format(*worker.socket.getsockname())
     assert all((event["user"], event["address"]) == ("worker", address) for event in events)
+
+
+def test_a_flush_by_a_script_is_logged(nodes: TestCluster, node: NodeProcess, admin: Wire, worker: Wire) -> None:
+    assert admin("ACL SETUSER worker -debug") == b"OK"
+    before = len(flushes(nodes))
+    worker.send("SET k 1", "EVAL redis.call('select',5);redis.call('flushall') 0")
+    assert [worker.reply(), worker.reply()] == [b"OK", None]
+    (event,) = flushes(nodes)[before:]
+    assert (event["command"], event["database"], event["script"], event["user"]) == ("flushall", 5, True, "worker")
+    if node is nodes.leader(0):
+        assert event["address"] == "{}:{}".format(*worker.socket.getsockname())
+    else:
+        assert event["forwarded_by"] == node.name
 
 
 def test_a_leader_without_a_majority_refuses_a_backup(nodes: TestCluster) -> None:

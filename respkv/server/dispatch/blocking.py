@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING
 
 from respkv import errors
 from respkv.cluster.timeofday import wall_ms
+from respkv.commands.table import resolve
 from respkv.commands.waiting import Wait
-from respkv.reply import NULL_ARRAY, Reply
+from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.server.dispatch.hooks import sent
 
 if TYPE_CHECKING:
@@ -40,6 +41,14 @@ class BlockedCall:
 
     def _unblock(self, as_error: bool = False) -> None:
         self._blocked.give_up(self._client, errors.unblocked() if as_error else NULL_ARRAY)
+
+    def check_permissions(self) -> None:
+        """Ends the wait with NOPERM if the client's user may not run the command any more."""
+        call = self._call
+        try:
+            call.server.access.check(call.connection, resolve(call.args), call.args)
+        except RespError as denial:
+            self._blocked.give_up(self._client, denial.with_traceback(None))
 
     def leave(self) -> None:
         """The client has gone."""

@@ -135,6 +135,8 @@ class Access:
                 old, session.user = session.user, user
                 if self._must_stop_listening(connection, old, user):
                     connection.revoke()
+                elif (blocked := connection.server.blocked.get(session.id)) is not None:
+                    blocked.check_permissions()
             connection.permissions_changed()
 
     def _must_stop_listening(self, connection: Connection, old: User, new: User) -> bool:
