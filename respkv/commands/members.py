@@ -69,7 +69,7 @@ def scan_members(db: Db, kind: type[Mapping], args: list[bytes]) -> tuple[bytes,
     if value is None:
         return b"0", []
     options = scan_options(args, 3, without=_WITHOUT.get(kind, b""))
-    following, found = value.scan(cursor, options.count)
+    following, found = value.listed_scan(cursor, options.count)
     if options.pattern is not None:
         matches = key_matcher(options.pattern)
         found = [item for item in found if matches(item[0])]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import repeat
 from typing import Any
 
 from respkv.keyspace.collections.pages import Fields, Page
@@ -27,9 +26,9 @@ class SetValue(Mapping):
     def listed_fields(self) -> Iterable[bytes]:
         return self._as_intset() or super().listed_fields()
 
-    def _whole_scan(self) -> Iterable[tuple[bytes, Any]] | None:
+    def _in_redis_order(self) -> list[tuple[bytes, Any]] | None:
         members = self._as_intset()
-        return zip(members, repeat(True)) if members else super()._whole_scan()
+        return [(member, True) for member in members] if members else None
 
     def _as_intset(self) -> list[bytes] | None:
         return self._db.encodings.as_intset(self.fields(), len(self))

@@ -81,7 +81,7 @@ class SortedSetValue(Mapping):
         """From the highest score down, as ZRANDMEMBER lists a whole sorted set in Redis."""
         return self.names(0, len(self), Meter())[::-1]
 
-    def _whole_scan(self) -> Iterable[tuple[bytes, Any]] | None:
+    def _in_redis_order(self) -> list[tuple[bytes, Any]] | None:
         if isinstance(self.root, Root) and self._db.encodings.of(self) != "listpack":
             return None
         return self.slice(0, len(self))

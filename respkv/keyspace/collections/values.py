@@ -232,31 +232,39 @@ class Mapping(Collection):
             return [meter.add(self.pick(rng)) for _ in range(count)]
         return rng.choices(list(self.fields()), k=count)
 
-    def scan(self, cursor: int, count: int) -> tuple[int, list[tuple[bytes, Any]]]:
+    def listed_scan(self, cursor: int, count: int) -> tuple[int, list[tuple[bytes, Any]]]:
+        """`scan` for a reply, in Redis's order where it has one. Raises RespError at the reply size limit."""
+        ordered = None if cursor else self._in_redis_order()
+        return self.scan(cursor, count, Meter()) if ordered is None else (0, ordered)
+
+    def _in_redis_order(self) -> list[tuple[bytes, Any]] | None:
+        """All items, if Redis would return them from one scan in an order that differs from that of `scan`."""
+        return None
+
+    def scan(self, cursor: int, count: int, meter: Meter | None = None) -> tuple[int, list[tuple[bytes, Any]]]:
         """The next cursor (0 at the end), and about `count` items from `cursor` on: a small collection as a whole.
 
         What is there from the first to the last call comes at least once: a cursor is the checksum from which on fields
         are wanted, and that never changes.
         """
-        root, whole = self.root, self._whole_scan()
-        if whole is not None:
-            return 0, [item for item in whole if crc32(item[0]) >= cursor] if cursor else list(whole)
-        assert isinstance(root, Root)
+        root = self.root
+        if not isinstance(root, Root):
+            return 0, list(self.items()) if cursor == 0 else self._from(cursor)
         found: list[tuple[bytes, Any]] = []
-        node_bound, meter = cursor, Meter()
+        node_bound = cursor
         while len(found) < count:
             page, following = self._page_from(root, node_bound)
             items = [item for item in page.data.items() if crc32(item[0]) >= cursor]
-            meter.add(list(chain.from_iterable(items)))
+            if meter is not None:
+                meter.add(list(chain.from_iterable(items)))
             found += items
             if following is None:
                 return 0, found
             node_bound = following
         return node_bound, found
 
-    def _whole_scan(self) -> Iterable[tuple[bytes, Any]] | None:
-        """All items of a small collection, in Redis's order; None for a collection that is scanned page by page."""
-        return None if isinstance(self.root, Root) else self.items()
+    def _from(self, cursor: int) -> list[tuple[bytes, Any]]:
+        return [item for item in self.items() if crc32(item[0]) >= cursor]
 
     def _page_from(self, root: Root, mark: int) -> tuple[Fields, int | None]:
         """The page for fields with this checksum, and the least one of the next page."""

@@ -82,11 +82,11 @@ def command_info(call: Call) -> Reply:
     names = call.args[2:]
     if not names:
         return command_(call)
-    specs = [named(call.server.renamed, name) for name in names]
-    infos = {spec: None if spec is None else describe.info(spec) for spec in set(specs)}
+    specs = {name: named(call.server.renamed, name) for name in set(names)}
+    infos = {spec: None if spec is None else describe.info(spec) for spec in set(specs.values())}
     sizes = {spec: size_of(info) for spec, info in infos.items()}
-    check_size(sum(map(sizes.__getitem__, specs)))
-    return [infos[spec] for spec in specs]
+    check_size(sum(sizes[specs[name]] for name in names))
+    return [infos[specs[name]] for name in names]
 
 
 @command(
