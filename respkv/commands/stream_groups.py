@@ -83,7 +83,7 @@ def lag(stream: StreamValue, group: Group) -> int | None:
 def _having_read(stream: StreamValue, group: Group, entry_id: bytes, first: bytes) -> Group:
     """The group after this entry, the next one, was delivered to it. `first` is the id of the stream's first entry."""
     if group.entries_read is not None and group.last_id >= first and not has_gaps(stream, group.last_id):
-        read: int | None = group.entries_read + 1
+        read: int | None = min(group.entries_read + 1, INT_MAX)
     else:
         read = entries_up_to(stream, entry_id)
     return group._replace(last_id=entry_id, entries_read=read)
@@ -174,7 +174,7 @@ def _delivered(pending: Pending) -> int:
 def _claim(db: Db, stream: StreamValue, group: Group, consumer: bytes, entry: Entry, pending: Pending) -> Reply:
     """Gives it to this consumer; tells for how long it was idle, and how often it was delivered."""
     now_ms = now_ms_of(db)
-    stream.set_pending(group, Pending(entry.id, consumer, now_ms, min(pending.deliveries + 1, INT_MAX)))
+    stream.set_pending(group, Pending(entry.id, consumer, now_ms, pending.deliveries + 1))
     return [*entry_reply(entry), max(0, now_ms - pending.delivered_ms), pending.deliveries]
 
 

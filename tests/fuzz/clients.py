@@ -104,6 +104,11 @@ def _run(machine: Machine, now_ms: int, ops: list[list[bytes]]) -> list[Reply]:
     return ran.replies
 
 
+def run_on_shard(now_ms: int, commands: list[list[bytes]]) -> list[Reply]:
+    """Runs and applies commands on the shard that all targets share."""
+    return _run(_machine(), now_ms, commands)
+
+
 KEYS = tuple(
     command.split()
     for command in (

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
-from tests.fuzz import clients, files, peers
+from tests.fuzz import clients, files, peers, rdb
 
 Target = Callable[[Random], None]
 
@@ -27,6 +27,9 @@ TARGETS: Final[dict[str, Target]] = {
         files.data_files,
         files.journals,
         files.identities,
+        rdb.restored_values,
+        rdb.function_payloads,
+        rdb.rdb_files,
     )
 }
 

@@ -26,6 +26,8 @@ from respkv.keyspace.collections.values import Collection
 from respkv.keyspace.values import STREAM
 
 ID_MAX: Final = b"\xff" * 16
+COUNT_MAX: Final = (1 << 63) - 1
+"""Counters saturate here, so that they fit an integer reply. XNACK FATAL sets a delivery count to this value."""
 _ENTRIES, _GROUPS = 0, 1
 GROUP, CONSUMER, PENDING = b"\0", b"\1", b"\2"
 """What the keys of the second order begin with."""
@@ -207,7 +209,7 @@ class StreamValue(Collection):
         self._put(_ENTRIES, entry_id, fields)
         head = self.root.head
         head[0] = entry_id
-        head[2] += 1
+        head[2] = min(head[2] + 1, COUNT_MAX)
 
     def entries(self, start: bytes = ID_MIN, end: bytes = ID_MAX) -> Iterator[Entry]:
         """From id `start` to `end`, both included."""
@@ -292,7 +294,8 @@ class StreamValue(Collection):
         return None if row is None else Pending(entry_id, *row)
 
     def set_pending(self, group: Group, pending: Pending) -> None:
-        self._put(_GROUPS, PENDING + _number(group) + pending.id, list(pending[1:]))
+        row = [pending.consumer, pending.delivered_ms, min(pending.deliveries, COUNT_MAX)]
+        self._put(_GROUPS, PENDING + _number(group) + pending.id, row)
 
     def acknowledge(self, group: Group, entry_id: bytes) -> bool:
         """Whether it was pending."""

@@ -25,7 +25,7 @@ from itertools import islice
 from typing import Any, Final
 
 from respkv.keyspace.collections.rows import ID_MIN
-from respkv.keyspace.collections.streams import CONSUMER, GROUP, PENDING, Pending
+from respkv.keyspace.collections.streams import CONSUMER, COUNT_MAX, GROUP, PENDING, Pending
 from respkv.keyspace.rdb.packed import listpack, pack_listpack
 from respkv.keyspace.rdb.strings import BadFormat, Reader, encode_length, encode_string
 
@@ -39,7 +39,6 @@ _DELETED, _SAME_FIELDS = 1, 2
 _NODE_ENTRIES: Final = 100
 _NO_PRODUCERS: Final = encode_length(100) * 2 + bytes(3)  # for how many seconds and entries they would be known
 _UNKNOWN: Final = (1 << 64) - 1
-_COUNT_MAX: Final = (1 << 63) - 1
 _Rows = Sequence[Sequence[Any]]
 
 
@@ -130,7 +129,7 @@ def decode_stream(source: Reader, version: int) -> list[Any]:
     deleted_id, added = ID_MIN, count
     if version > 1:
         source.length(), source.length()  # the first id
-        deleted_id, added = _id(source), _count(source.length())
+        deleted_id, added = _id(source), min(source.length(), COUNT_MAX)
     ids = [entry_id for entry_id, _ in entries]
     if count != len(entries) or any(map(bytes.__ge__, ids, islice(ids, 1, None))) or ids[-1:] > [last_id]:
         raise BadFormat
@@ -170,11 +169,6 @@ def _read_time(source: Reader) -> int:
     return max(0, int.from_bytes(source.take(8), "little", signed=True))
 
 
-def _count(number: int) -> int:
-    """Caps a counter so that it fits the signed 64-bit integer of a reply."""
-    return min(number, _COUNT_MAX)
-
-
 def _read_up_to(entry_id: bytes, ids: list[bytes], last_id: bytes) -> int | None:
     """How many entries a group has read, where that was not kept: it is known up to the first one, and at the end."""
     if not ids or entry_id == last_id:
@@ -190,8 +184,8 @@ def _group(source: Reader, number: int, version: int) -> list[tuple[bytes, list[
     given = {}
     for _ in range(source.length()):
         entry_id = source.take(16)
-        given[entry_id] = _read_time(source), _count(source.length())
-    rows = [(GROUP + name, [number, last_id, None if read > _COUNT_MAX else read])]
+        given[entry_id] = _read_time(source), min(source.length(), COUNT_MAX)
+    rows = [(GROUP + name, [number, last_id, None if read > COUNT_MAX else read])]
     for _ in range(source.length()):
         consumer, seen_ms = source.string(), _read_time(source)
         active_ms = _read_time(source) if version > 2 else seen_ms
