@@ -225,16 +225,16 @@ def test_acknowledged_writes_are_read_at_once_on_every_node(cluster: TestCluster
 
 def test_expiry_is_the_same_on_all_nodes_and_the_key_is_gone_after(cluster: TestCluster) -> None:
     clients = [node.client() for node in cluster.nodes]
-    clients[0].set("key", "x", px=1500)
+    clients[0].set("key", "x", px=1_000_000)
+    assert len({client.pexpiretime("key") for client in clients}) == 1
+    assert all(0 < client.pttl("key") <= 1_000_000 for client in clients)
     clients[1].set("late", "x")
-    clients[2].pexpire("late", 1500)
-    at = {client.pexpiretime("key") for client in clients}
-    assert len(at) == 1
-    assert all(0 < client.pttl("key") <= 1500 for client in clients)
+    clients[2].pexpire("late", 500)
+    _, expires_at_ms = clients[0].pipeline().set("key", "x", px=500).pexpiretime("key").execute()
     for client in clients:
-        wait_until(lambda client=client: client.get("key") is None, "the key has expired", 3)
-        wait_until(lambda client=client: client.exists("late") == 0, "the other one, too", 3)
-    assert time.time() * 1000 >= at.pop()
+        wait_until(lambda client=client: client.get("key") is None, "the key has expired")
+        wait_until(lambda client=client: client.exists("late") == 0, "the other one, too")
+    assert time.time() * 1000 >= expires_at_ms
     for client in clients:
         assert (client.ttl("key"), client.dbsize(), client.keys(), client.randomkey()) == (-2, 0, [], None)
         client.close()
@@ -263,7 +263,7 @@ def test_asyncio_clients_side_by_side(node: NodeProcess) -> None:
             assert await pipeline.set("key", "1").incr("key").get("key").execute() == [True, 2, b"2"]
             return int(await client.get("all"))
 
-    assert asyncio.run(asyncio.wait_for(run(), 30)) == 600
+    assert asyncio.run(asyncio.wait_for(run(), 120)) == 600
 
 
 # --- about the server ---
@@ -288,7 +288,8 @@ def test_what_clients_ask_about_the_server(client: redis.Redis, node: NodeProces
     info = client.info()
     assert info["redis_mode"] == "standalone"
     assert info["tcp_port"] == node.port
-    assert abs(client.time()[0] - time.time()) < 5
+    before_s, reported_s, after_s = time.time(), client.time()[0], time.time()
+    assert before_s - 2 <= reported_s <= after_s + 1
     with pytest.raises(redis.ResponseError, match="out of range"):
         client.select(16)
     assert client.execute_command("RESET") in (b"RESET", "RESET")

@@ -26,7 +26,7 @@ pytestmark = [
 ]
 
 CLIENTS = 3
-LATE_S = 5.0
+LATE_S = 20.0
 clients = st.integers(0, CLIENTS - 1)
 channels = st.lists(st.sampled_from([b"news", b"{one}weather", b"", b"n*", b"__keyevent@0__:set"]), max_size=3)
 patterns = st.lists(st.sampled_from([b"news", b"n*", b"*", b"?ews", b"[mn]ews", b"__key*__:*"]), max_size=3)

@@ -19,7 +19,7 @@ from redis.cluster import RedisCluster
 
 from tests.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 
-WAIT_S = 10.0
+WAIT_S = 60.0
 
 
 def received(pubsub: Any, count: int) -> list[dict[str, Any]]:
@@ -146,7 +146,7 @@ def test_a_cache_on_any_node_follows_writes_on_any_other(cluster: TestCluster, c
                 writers[(turn + number) % 3].set(key, turn)
             for cache in caches:
                 for key in keys:
-                    wait_until(lambda c=cache, k=key, t=turn: c.get(k) == b"%d" % t, "the new value", 5)
+                    wait_until(lambda c=cache, k=key, t=turn: c.get(k) == b"%d" % t, "the new value")
     for cache in caches:
         assert cache.get_cache().size == len(keys)  # type: ignore[union-attr]
 
@@ -177,7 +177,7 @@ def test_no_cache_stays_stale_through_changes_of_leaders(tmp_path: Path) -> None
             for key in keys:
                 writer.set(key, value)
             for key in keys:
-                wait_until(lambda k=key: cache.get(k) == b"%d" % value, "the new value", 15)
+                wait_until(lambda k=key: cache.get(k) == b"%d" % value, "the new value")
 
         follows(0)
         cluster["n1"].kill()

@@ -17,7 +17,7 @@ from tests.compat.targets import SocketTarget, encode, parse_reply
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 
-WAIT_S = 10.0
+WAIT_S = 60.0
 STABLE_S = 0.03
 KEYS = frozenset(b"%c" % letter for letter in b"klmnrsz")
 GROUP = "w XGROUP CREATE s g 0 MKSTREAM"

@@ -11,12 +11,10 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.cluster import NodeProcess, TestCluster
+from tests.cluster import NodeProcess, TestCluster, wait_until
 
 QUEUES = ["q1", "q2"]
 WAIT_S = 1
-KILLED_AFTER_S = 1.0
-GOES_ON_S = 3.0
 
 
 @pytest.fixture
@@ -38,6 +36,7 @@ class Traffic:
         self.popped: list[bytes] = []
         self.moved: list[bytes] = []
         self.errors: list[str] = []
+        self._node = nodes[0]
         self._producing = self._consuming = True
         self._producers = [threading.Thread(target=self._push, args=(node, f"{label}-{node.name}")) for node in nodes]
         consumers = [self._pop, self._pop, self._pop, self._move] * 2
@@ -82,15 +81,22 @@ class Traffic:
         except redis.RedisError as error:
             self.errors.append(str(error))
 
+    def wait_for_pushes(self, count: int) -> None:
+        """Waits until `count` more pushes are acknowledged."""
+        wanted = len(self.pushed) + count
+        wait_until(lambda: len(self.pushed) >= wanted, "pushes are acknowledged")
+
     def stop(self) -> None:
-        """All that was pushed has been taken then."""
+        """Stops the producers, and the consumers once the queues are empty."""
         self._producing = False
         for thread in self._producers:
             thread.join()
-        time.sleep(2 * WAIT_S)
-        self._consuming = False
-        for thread in self._consumers:
-            thread.join()
+        try:
+            wait_until(lambda: not self._node.call("EXISTS", *QUEUES), "the queues are empty")
+        finally:
+            self._consuming = False
+            for thread in self._consumers:
+                thread.join()
 
 
 def test_each_element_is_handed_out_once_while_leaders_are_killed(cluster: TestCluster) -> None:
@@ -98,16 +104,15 @@ def test_each_element_is_handed_out_once_while_leaders_are_killed(cluster: TestC
     for label in ("first", "second"):
         leader = cluster.leader(0)
         traffic = Traffic(cluster.followers(0), label)
-        time.sleep(KILLED_AFTER_S)
+        traffic.wait_for_pushes(200)
         leader.kill()
-        time.sleep(GOES_ON_S)
+        traffic.wait_for_pushes(300)
         traffic.stop()
         taken = traffic.popped + traffic.moved
         moved += traffic.moved
         assert len(taken) == len(set(taken)), "an element was handed out twice"
         assert set(traffic.pushed) <= set(taken), f"an element was lost: {traffic.errors}"
         assert set(taken) <= {*traffic.pushed, *traffic.unsure}
-        assert len(traffic.pushed) > 100
         cluster.start()
     client = cluster.nodes[0].client()
     assert client.exists(*QUEUES) == 0
@@ -124,17 +129,22 @@ def test_who_waits_is_served_by_the_next_leader_in_the_order_of_arrival(cluster:
             _, value = node.client(socket_timeout=60).blpop(["q1"], 0)
             served.append((number, value))
 
+    def blocked_clients() -> int:
+        return sum(int(node.info()["blocked_clients"]) for node in (first, second))
+
     threads = []
     for number in range(6):
         threads.append(threading.Thread(target=wait, args=(number, (first, second)[number % 2])))
         threads[-1].start()
-        time.sleep(0.1)
+        wait_until(lambda: blocked_clients() == len(threads), "the client is blocked")
+        time.sleep(0.01)  # arrival times have a resolution of 1 ms
     leader.kill()
     cluster.wait_ready()
-    time.sleep(0.5)
+    for node in (first, second):  # it registers its blocked clients with the new leader before it forwards this
+        wait_until(lambda node=node: node.call("SET", "barrier", "x"), "the new leader is reached")
     for number in range(6):
         second.client().rpush("q1", number)
-        time.sleep(0.1)
+        wait_until(lambda number=number: len(served) > number, "a client is served")
     for thread in threads:
         thread.join(30)
     assert served == [(number, b"%d" % number) for number in range(6)]

@@ -16,7 +16,8 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.cluster import ROOT, TestCluster, environment, wait_until
+from respkv.client import ClientError
+from tests.cluster import ROOT, NodeProcess, TestCluster, environment, wait_until
 from tests.crash import full_disk, inject
 from tests.crash.inject import Injector
 from tests.crash.isolated import isolated, why_not
@@ -24,7 +25,7 @@ from tests.crash.test_failover import assert_only_waited, elsewhere
 from tests.crash.writers import check, go_on, writing
 
 HOUR_MS = 3_600_000
-FULL_DISK_S = 110
+FULL_DISK_S = 500
 
 
 class Faulty:
@@ -245,6 +246,17 @@ def test_the_clock_of_a_node_can_be_shifted_and_its_disk_made_to_fail(
         assert "Input/output error" in node.log()
 
 
+def is_stored(node: NodeProcess, key: str) -> bool:
+    """Whether `key` has a record, which an expired key has until its removal is applied."""
+    try:
+        node.call("DEBUG", "OBJECT", key)
+    except ClientError as error:
+        if str(error) != "ERR no such key":
+            raise
+        return False
+    return True
+
+
 def test_a_key_that_was_seen_to_be_gone_stays_gone_when_clocks_jump_back_and_leaders_change(faulty: Faulty) -> None:
     cluster = faulty.cluster
     keys = [cluster.keys_of_shard(shard, 1, "gone")[0] for shard in range(3)]
@@ -252,7 +264,8 @@ def test_a_key_that_was_seen_to_be_gone_stays_gone_when_clocks_jump_back_and_lea
         for key in keys:
             assert client.set(key, "x", px=200)
         wait_until(lambda: not any(client.exists(key) for key in keys), "they expire")
-        time.sleep(0.5)  # until their removal is in the log: what holds by the clock alone is another node's to judge
+    for node in cluster.nodes:  # an expiry that is not in the log yet would be judged by the next leader's clock
+        wait_until(lambda node=node: not any(is_stored(node, key) for key in keys), "their removal is applied")
     for injector in faulty.injectors.values():
         injector.shift_clock(-HOUR_MS)
     for _ in range(2):

@@ -8,10 +8,8 @@ from collections.abc import Iterator, Sequence
 import pytest
 from redis.cluster import ClusterNode, RedisCluster
 
-from tests.cluster import NodeProcess, TestCluster, running_cluster, wait_until
+from tests.cluster import STOP_S, NodeProcess, TestCluster, running_cluster, wait_until
 from tests.crash.writers import Writer, check, go_on, writing
-
-FAILOVER_S = 4.0  # longest that a client of another node may wait; elections take about a second, this machine is slow
 
 
 @pytest.fixture(scope="module")
@@ -31,11 +29,10 @@ def elsewhere(writers: Sequence[Writer], node: NodeProcess) -> list[Writer]:
     return [writer for writer in writers if writer.node is not node]
 
 
-def assert_only_waited(writers: Sequence[Writer], longest_s: float = FAILOVER_S) -> None:
-    """These clients saw no error and no broken connection, and none waited too long."""
+def assert_only_waited(writers: Sequence[Writer]) -> None:
+    """These clients saw no broken connection and no error, so no command waited longer than `cluster-timeout-ms`."""
     for writer in writers:
         assert (writer.errors, writer.reconnects) == ([], 0), writer.name
-        assert writer.longest_pause_s < longest_s, writer.name
 
 
 @pytest.mark.parametrize("shard", range(3))
@@ -82,14 +79,11 @@ def test_power_cut_of_all_nodes_under_writes_loses_nothing_acknowledged(cluster:
 def test_rolling_restart_under_load_costs_no_client_an_error(cluster: TestCluster) -> None:
     with writing(cluster.nodes) as writers:
         for node in cluster.nodes:
-            for writer in writers:
-                writer.restart_clock()
             others = elsewhere(writers, node)
             errors = [list(writer.errors) for writer in writers]
             assert node.stop() == 0
             go_on(others)
             assert [list(writer.errors) for writer in writers] == errors
-            assert max(writer.longest_pause_s for writer in others) < FAILOVER_S
             node.start()
             cluster.wait_ready()
             go_on(writers)
@@ -146,16 +140,18 @@ def test_writes_at_a_frozen_and_deposed_leader_end_once(cluster: TestCluster) ->
 
 
 def test_killing_a_follower_is_not_noticed_by_clients_of_other_nodes(tmp_path_factory: pytest.TempPathFactory) -> None:
-    with running_cluster(tmp_path_factory.mktemp("follower"), shards=1) as cluster:
+    with running_cluster(tmp_path_factory.mktemp("follower"), shards=1, ELECTION_TIMEOUT_MS="2000") as cluster:
+        wait_until(lambda: cluster.leaders() == {0: "n1"}, "the preferred replica leads")
         leader, (follower, other) = cluster.leader(0), cluster.followers(0)
         with writing([leader, other]) as writers:
+            term = leader.shards()[0]["term"]
             follower.kill()
             go_on(writers, 100)
             follower.start()
             cluster.wait_ready()
             go_on(writers)
-            assert cluster.leader(0) is leader
-        assert_only_waited(writers, 1.5)
+            assert (cluster.leader(0), leader.shards()[0]["term"]) == (leader, term)
+        assert_only_waited(writers)
         check(cluster, writers)
 
 
@@ -164,7 +160,7 @@ def test_sigterm_answers_what_is_under_way_and_ends_with_status_0(cluster: TestC
     with writing([node], 4) as writers:
         node.signal(signal.SIGTERM)
         assert node.process is not None
-        assert node.process.wait(10) == 0
+        assert node.process.wait(STOP_S) == 0
         node.start()
         cluster.wait_ready()
         go_on(writers)

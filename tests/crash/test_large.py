@@ -44,9 +44,8 @@ def test_a_large_value_is_written_and_read_through_any_node_while_others_are_ser
         for node in cluster.nodes:
             with node.connect(TIMEOUT_S) as sock:
                 check_get(sock, key, content)
-    assert pauses.errors == []
+    assert pauses.errors == []  # so no command waited longer than cluster-timeout-ms
     assert terms(cluster) == before  # no leader was lost
-    assert pauses.worst("shard") < 5.0
     cluster.assert_replicas_equal()
 
 

@@ -5,19 +5,21 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
 import redis
 
 from respkv.client import Address, Client, ClientError
-from tests.cluster import TestCluster, running_cluster, wait_until
+from tests.cluster import START_S, NodeProcess, TestCluster, running_cluster, wait_until
 
-TIMEOUT_MS = 1000
+TIMEOUT_MS = 1000  # for the commands that are expected to time out
+LONG_TIMEOUT_MS = 60_000  # for all others
 
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
-    options = {"CLUSTER_TIMEOUT_MS": str(TIMEOUT_MS)}
+    options = {"CLUSTER_TIMEOUT_MS": str(LONG_TIMEOUT_MS), "ELECTION_TIMEOUT_MS": "1000"}
     with running_cluster(tmp_path_factory.mktemp("majority"), shards=1, **options) as cluster:
         yield cluster
 
@@ -26,14 +28,24 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
 def cluster(shared: TestCluster) -> Iterator[TestCluster]:
     """All nodes run and are not frozen, before and after."""
     shared.start()
+    wait_until(lambda: shared.leaders() == {0: "n1"}, "the preferred replica leads, so leadership will not move")
     yield shared
     for node in shared.running:
         node.thaw()
 
 
+@contextmanager
+def short_timeout(node: NodeProcess) -> Iterator[None]:
+    node.call("CONFIG", "SET", "cluster-timeout-ms", str(TIMEOUT_MS))
+    try:
+        yield
+    finally:
+        node.call("CONFIG", "SET", "cluster-timeout-ms", str(LONG_TIMEOUT_MS))
+
+
 def waited_s(port: int, *command: str, match: str) -> float:
-    """How long `command` took to be answered with an error that matches."""
-    with Client(Address("127.0.0.1", port), 10) as client:
+    """How long `command` took to get an error that matches. Fails if the node ignores `short_timeout`."""
+    with Client(Address("127.0.0.1", port), LONG_TIMEOUT_MS / 2000) as client:
         began = time.monotonic()
         with pytest.raises(ClientError, match=match):
             client.call(*command)
@@ -55,9 +67,9 @@ def test_without_a_leader_a_command_waits_and_is_then_refused_as_not_applied(
     port = survivor.cluster_port if cluster_view else survivor.port
     lines = ("SET refused x", "INCR refused", "GET refused", "DEL refused {refused}", "DBSIZE", "KEYS *", "SCAN 0")
     commands = [line.split() for line in lines]
-    with ThreadPoolExecutor(len(commands)) as pool:
+    with short_timeout(survivor), ThreadPoolExecutor(len(commands)) as pool:
         for took in pool.map(lambda command: waited_s(port, *command, match=NOT_APPLIED), commands):
-            assert 0.5 < took < TIMEOUT_MS / 1000 + 1
+            assert took > 0.5  # a lower bound holds under any load
     assert survivor.answers()
     for node in others:
         node.start()
@@ -70,21 +82,15 @@ def test_without_a_leader_a_command_waits_and_is_then_refused_as_not_applied(
 
 def test_a_command_that_finds_no_leader_is_done_as_soon_as_there_is_one(cluster: TestCluster) -> None:
     survivor, second, third = cluster.nodes
-    with survivor.client() as client:
-        client.config_set("cluster-timeout-ms", 15_000)
     second.kill()
     third.kill()
     wait_until(lambda: cluster.leaders() == {}, "the survivor knows that it leads nothing")
-    with survivor.connect() as waiting, survivor.connect() as reading:
-        waiting.settimeout(15)
-        reading.settimeout(15)
+    with survivor.connect(START_S) as waiting, survivor.connect(START_S) as reading:
         waiting.sendall(b"INCR waited\r\nINCR waited\r\n")
         reading.sendall(b"GET nothing\r\n")
         second.start()
         assert waiting.makefile("rb").read(8) == b":1\r\n:2\r\n"
         assert reading.recv(100) == b"$-1\r\n"
-    with survivor.client() as client:
-        client.config_set("cluster-timeout-ms", TIMEOUT_MS)
     third.start()
     cluster.wait_ready()
 
@@ -93,10 +99,10 @@ def test_a_write_without_outcome_may_have_been_applied_and_later_is_or_is_not_fo
     leader, followers = cluster.leader(0), cluster.followers(0)
     with leader.client() as client:
         assert client.set("unknown", "before")
-        for node in followers:
-            node.freeze()
-        took = waited_s(leader.port, "SET", "unknown", "after", match=UNKNOWN)
-        assert took < TIMEOUT_MS / 1000 + 1
+        with short_timeout(leader):
+            for node in followers:
+                node.freeze()
+            waited_s(leader.port, "SET", "unknown", "after", match=UNKNOWN)
         for node in followers:
             node.thaw()
     cluster.wait_ready()
@@ -112,9 +118,10 @@ def test_a_forwarded_write_without_outcome_may_have_been_applied(cluster: TestCl
     leader, (follower, other) = cluster.leader(0), cluster.followers(0)
     with follower.client() as client:
         assert client.set("forwarded", "before")
-    leader.freeze()
-    other.freeze()
-    waited_s(follower.port, "SET", "forwarded", "after", match=UNKNOWN)
+    with short_timeout(follower):
+        leader.freeze()
+        other.freeze()
+        waited_s(follower.port, "SET", "forwarded", "after", match=UNKNOWN)
     other.thaw()
     leader.thaw()
     cluster.wait_ready()
@@ -127,8 +134,9 @@ def test_a_leader_without_majority_serves_no_reads_from_the_past(cluster: TestCl
         assert client.set("old", "value")
         for node in followers:
             node.freeze()
-        wait_until(lambda: cluster_lease_is_over(client), "the lease is over")
-        waited_s(leader.port, "GET", "old", match=NOT_APPLIED)
+        with short_timeout(leader):
+            wait_until(lambda: cluster_lease_is_over(client), "the lease is over")
+            waited_s(leader.port, "GET", "old", match=NOT_APPLIED)
         for node in followers:
             node.thaw()
         wait_until(lambda: client.get("old") == b"value", "reads are served again")

@@ -22,8 +22,8 @@ from tests.crash.network import Mesh, separate
 from tests.crash.test_failover import assert_only_waited, elsewhere
 from tests.crash.writers import check, go_on, writing
 
-TIMEOUT_MS = 3000
-KERNEL_S = 90
+TIMEOUT_MS = 4000
+KERNEL_S = 400
 
 
 class Cut:
@@ -64,6 +64,7 @@ def cut(shared: Cut) -> Cut:
 
 def test_a_cut_is_in_one_direction_only_and_what_was_sent_arrives_after_healing(cut: Cut) -> None:
     """The other tests stand on this: a follower that is not heard hears its leader, and the other way round."""
+    cut.cluster.wait_home()
     leader = cut.cluster.leader(0)
     follower = cut.cluster.followers(0)[0]
     keys = cut.cluster.keys_of_shard(0, 20, "one-way")
@@ -74,11 +75,10 @@ def test_a_cut_is_in_one_direction_only_and_what_was_sent_arrives_after_healing(
         wait_until(lambda: int(follower.shards()[0]["last"]) >= int(applied), "the follower still hears its leader")
         cut.mesh.heal()
         cut.mesh.cut(leader, follower)
-        time.sleep(0.1)  # for what was on its way
-        before = follower.shards()[0]["last"]
+        before = leader.shards()[0]["last"]  # entries up to here may still be in flight to the follower
         for key in keys:
             assert client.set(key, "x")
-        assert follower.shards()[0]["last"] == before
+        assert int(follower.shards()[0]["last"]) <= int(before)
         assert int(leader.shards()[0]["last"]) > int(before)
     cut.heal()
     cut.cluster.assert_replicas_equal()
@@ -105,6 +105,7 @@ def test_a_partitioned_leader_answers_nothing_stale(cut: Cut) -> None:
 
     reader = threading.Thread(target=read)
     reader.start()
+    wait_until(lambda: answers, "the leader serves reads")
     others = cut.isolate(leader)
     with others[0].client(socket_timeout=30) as client:
         assert client.set(key, "new")
@@ -113,7 +114,7 @@ def test_a_partitioned_leader_answers_nothing_stale(cut: Cut) -> None:
         assert client.get(key) == b"new"
     cut.heal()
     stop.set()
-    reader.join(30)
+    reader.join(120)
     assert not reader.is_alive()
     assert all("not applied" in text for text in refusals), refusals
     assert any(answer == b"old" for _, answer in answers), "the leader served reads before"

@@ -29,7 +29,7 @@ def test_a_leader_whose_machine_stood_still_answers_with_what_was_written_meanwh
                 assert client.recv(100) == b"+PONG\r\n"
                 frozen_at = time.monotonic()
                 leader.freeze()
-                assert other.call("SET", "x", value, timeout_s=10) == b"OK"
+                assert other.call("SET", "x", value, timeout_s=60) == b"OK"
                 time.sleep(max(0.0, frozen_at + STOOD_S - time.monotonic()))
                 client.sendall(b"GET x\r\n")
                 injectors[leader.name].stand_still(int((time.monotonic() - frozen_at) * 1000))

@@ -121,9 +121,10 @@ def test_a_node_removes_them_within_seconds_and_after_a_restart(tmp_path: Path) 
         for key in (b"a", b"b"):
             add_by_wire(wire, key, 200_000)
         full = keys_bytes(wire)
-        began = time.monotonic()
-        assert wire("DEL a") == 1
-        assert time.monotonic() - began < 1.0
+        wire.send("DEL a", "INFO memory")
+        assert wire.reply() == 1
+        after = parse_info(bytes(wire.reply()).decode())  # type: ignore[call-overload]
+        assert int(after["used_memory_keys"]) > 0.6 * full, "DEL must leave the parts to the background task"
         eventually(lambda: keys_bytes(wire) < 0.6 * full)
         assert wire("DEL b") == 1
     with respkv(tmp_path) as port, Wire(port) as wire:

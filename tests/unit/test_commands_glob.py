@@ -73,9 +73,9 @@ def test_case_is_ignored_when_asked() -> None:
     "pattern", [b"*a" * 200 + b"b", b"*?a" * 100 + b"b", b"*[ab]a" * 100 + b"c*", b"a*" * 2000 + b"b"]
 )
 def test_no_pattern_is_tried_twice(pattern: bytes) -> None:
-    started = time.perf_counter()
+    started = time.process_time()
     assert not matches(pattern, b"a" * 20_000)
-    assert time.perf_counter() - started < 2
+    assert time.process_time() - started < 2
 
 
 @pytest.mark.parametrize("unit", [b"[^a]", b"?", b"b", b"*b", b"*[^a]", b"\\b"])

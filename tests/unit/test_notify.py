@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -190,9 +189,19 @@ def test_off_tells_nobody_anything(port: int) -> None:
         assert listener.heard() == []
 
 
+def wait_for_peers(wire: Wire, nodes: list[int]) -> None:
+    """Waits until all `nodes` have received what the node of `wire` has sent them so far: links deliver in order."""
+    for port in nodes:
+        with Wire(port) as subscriber:
+            subscriber("SUBSCRIBE barrier")
+            wire("PUBLISH barrier x")
+            assert subscriber.reply() == [b"message", b"barrier", b"x"]
+
+
 def test_a_node_tells_its_clients_of_all_keys_whoever_leads_them_and_others_nothing(nodes: list[int]) -> None:
     with Wire(nodes[0]) as wire, Wire(nodes[2]) as writer:
         wire("CONFIG SET notify-keyspace-events E$")
+        wait_for_peers(wire, nodes)
         here, elsewhere = Listener(nodes[0]), Listener(nodes[1])
         keys = [b"key-%d" % i for i in range(20)]  # on all shards; nodes hold two of three
         for key in keys:
@@ -209,7 +218,7 @@ def test_clients_of_the_cluster_view_hear_of_the_keys_that_their_node_leads(node
     wires = [Wire(port) for port in nodes]
     for wire in wires:
         wire("CONFIG SET notify-keyspace-events E$")
-    time.sleep(0.2)  # the nodes tell each other
+        wait_for_peers(wire, nodes)
     listeners = [Listener(port + 1000) for port in nodes]
     keys = [b"key-%d" % i for i in range(20)]
     for key in keys:

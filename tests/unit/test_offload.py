@@ -63,14 +63,21 @@ def test_a_request_is_done_once(descriptor: int) -> None:
 
 
 def test_the_newest_of_the_requests_that_waited_stands_for_them(descriptor: int) -> None:
+    all_requested = threading.Event()
+
+    class BlockedDisk(Disk):
+        def sync(self, fd: int) -> None:
+            assert all_requested.wait(60)
+
     def ask(syncer: Syncer) -> None:
         for sequence in range(1, 101):
             syncer.request((descriptor, descriptor), sequence)
+        all_requested.set()
 
-    outcomes = with_syncer(ask, lambda outcomes: bool(outcomes) and outcomes[-1][0] == 100)
+    outcomes = with_syncer(ask, lambda outcomes: bool(outcomes) and outcomes[-1][0] == 100, BlockedDisk())
     sequences = [sequence for sequence, _ in outcomes]
     assert sequences == sorted(set(sequences))
-    assert len(sequences) < 100
+    assert len(sequences) <= 2
     assert all(error is None for _, error in outcomes)
 
 

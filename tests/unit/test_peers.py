@@ -70,7 +70,7 @@ class End:
         return all(sent)
 
 
-async def until(condition: Callable[[], bool], seconds: float = 8.0) -> None:
+async def until(condition: Callable[[], bool], seconds: float = 60.0) -> None:
     async with asyncio.timeout(seconds):
         while not condition():  # noqa: ASYNC110 - several things, none of which has an event
             await asyncio.sleep(0.005)
@@ -78,7 +78,7 @@ async def until(condition: Callable[[], bool], seconds: float = 8.0) -> None:
 
 def running(scenario: Callable[[], Awaitable[None]]) -> None:
     async def bounded() -> None:
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(120):
             await scenario()
 
     uvloop.run(bounded())  # the loop that nodes have
@@ -279,7 +279,8 @@ async def test_nodes_of_different_versions_say_so_once_and_not_with_each_attempt
     a, b = End(both, "n1", agreement="log format 1"), End(both, "n2", agreement="log format 2")
     with capture_logs() as logs:
         async with started(a, b):
-            await asyncio.sleep(2.5)
+            await until(lambda: any(entry["event"] == "peer_link_broken" for entry in logs))
+            await asyncio.sleep(2.5)  # two more attempts
     told = [entry["reason"] for entry in logs if entry["event"] == "peer_link_broken"]
     assert 1 <= len(told) <= 2
     assert all("must run the same version" in reason for reason in told)
@@ -413,7 +414,8 @@ async def test_a_second_link_of_a_node_replaces_the_first_and_is_told_as_broken_
         await until(lambda: end.peers.links["n1"] is not first)
         assert await old.ended()
         old.close()
-        await asyncio.sleep(0.05)
+        await until(lambda: bool(end.got))
+        await asyncio.sleep(0.05)  # closing the old link must cause no further event
         assert end.events == ["+n1", "-n1", "+n1"]
         assert end.got == [("n1", [20, 0, b"with the hello"])]
         assert end.say("n1", (20, 0, b"to the new one"))

@@ -17,7 +17,7 @@ from tests.unit.running import Wire, eventually, redis, respkv, respkv_cluster
 
 @pytest.fixture(scope="module")
 def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    with respkv(tmp_path_factory.mktemp("node")) as port:
+    with respkv(tmp_path_factory.mktemp("node"), "--enable-debug-command", "yes") as port:
         yield port
 
 
@@ -648,8 +648,10 @@ def test_nothing_expires_during_a_pause(port: int, wire: Wire) -> None:
         return re.search(rb"expired_keys:(\d+)", bytes(wire("INFO stats"))).group(1)  # type: ignore[union-attr,call-overload]
 
     before = expired()
+    wire("DEBUG SET-ACTIVE-EXPIRE 0")  # the key must not be removed before the pause begins
     wire("SET k 1 PX 50")
     wire("CLIENT PAUSE 100000 WRITE")
+    assert wire("DEBUG SET-ACTIVE-EXPIRE 1") == b"OK"
     eventually(lambda: wire("GET k") is None)
     time.sleep(0.4)  # several rounds of removal
     assert expired() == before

@@ -131,13 +131,13 @@ def test_info_raft_has_a_line_for_each_shard(wire: Wire) -> None:
 def test_info_keyspace_counts_live_keys(wire: Wire) -> None:
     assert "db0" not in info(wire, "keyspace")
     wire("SET stays 1")
-    wire("SET leaves 1 PX 100000")
+    wire("SET leaves 1 PX 100000000")
     wire("SET gone 1 PX 1")
     time.sleep(0.01)
     keys, expires, ttl = info(wire, "keyspace")["db0"].split(",")
     assert keys == "keys=2"
     assert expires in ("expires=1", "expires=2")  # until `gone` is removed
-    assert 40_000 < int(ttl.removeprefix("avg_ttl=")) <= 100_000
+    assert 40_000_000 < int(ttl.removeprefix("avg_ttl=")) <= 100_000_000
 
 
 def test_info_commandstats_counts_every_call_however_it_was_run(wire: Wire) -> None:
