@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
+from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.collections.kinds import VALUES
 from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.collections.memory import Pages
@@ -25,6 +26,7 @@ class Applied:
 
     def __init__(self, cask: Bitcask) -> None:
         self.pages = Pages(cask, MEMORY_BYTES)
+        self.encodings = Encodings()  # the defaults, so that the order of items does not depend on a node's settings
 
     def find(self, key: bytes) -> Collection | None:
         """What is stored under `key`, to be read before anything else is applied; None if it is no collection. Raises
@@ -32,7 +34,7 @@ class Applied:
         root = self.pages.applied(key)
         if root is None:
             return None
-        return VALUES[root.type & ~PARTED](self, key, root)  # type: ignore[arg-type]  # reading takes only `pages`
+        return VALUES[root.type & ~PARTED](self, key, root)  # type: ignore[arg-type]  # reads need no `Db`
 
     def slices(self, key: bytes, count: int) -> Iterator[list[Any]]:
         """Its items, or pairs (of sets, too), or encoded rows of a stream, about `count` at a time.
