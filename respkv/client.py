@@ -16,6 +16,8 @@ import hiredis
 
 READ_BYTES: Final = 1 << 16
 _CONNECT_S: Final = 5.0
+_URL_FORM: Final = "must look like redis://[[user]:password@]host:port (or rediss://)"
+_ENCODE: Final = "percent-encode characters such as / ? # [ ] in a password"
 _ANY: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - and what stands for it on this machine
 
 
@@ -31,7 +33,7 @@ class ClientError(Exception):
 class Address:
     host: str
     port: int
-    password: str = ""
+    password: str = field(default="", repr=False)
     user: str = ""
     tls: ssl.SSLContext | None = field(default=None, compare=False, repr=False)
 
@@ -39,18 +41,23 @@ class Address:
     def parse(cls, url: str) -> Address:
         """From `redis[s]://[[user]:password@]host[:port]` or `host:port`. Raises ValueError(reason).
 
+        The reason never quotes the URL: in a malformed one the password can be anywhere.
         With `rediss` the server's certificate must be one that this machine trusts (SSL_CERT_FILE names others).
         """
-        parts = urlsplit(url if "://" in url else f"redis://{url}")
-        reason = f"must look like redis://[[user]:password@]host:port (or rediss://), not {url!r}"
         try:
+            parts = urlsplit(url if "://" in url else f"redis://{url}")
             port = parts.port or 6379
         except ValueError:
-            raise ValueError(reason) from None
-        if parts.scheme not in ("redis", "rediss") or not parts.hostname or parts.path not in ("", "/", "/0"):
-            raise ValueError(reason)
+            raise ValueError(f"{_URL_FORM}: the host or port is invalid; {_ENCODE}") from None
+        if "@" in parts.path + parts.query + parts.fragment:
+            raise ValueError(f"{_URL_FORM}: {_ENCODE}")
+        if parts.scheme not in ("redis", "rediss") or not parts.hostname:
+            raise ValueError(_URL_FORM)
+        if parts.path not in ("", "/", "/0"):
+            raise ValueError(f"{_URL_FORM}, without a database number or path")
         context = _trusting() if parts.scheme == "rediss" else None
-        return cls(parts.hostname, port, unquote(parts.password or ""), unquote(parts.username or ""), context)
+        password = unquote(parts.password or "", errors="surrogateescape")
+        return cls(parts.hostname, port, password, unquote(parts.username or ""), context)
 
     @classmethod
     def local(cls, bind: str, port: int) -> Address:
@@ -80,7 +87,7 @@ class Client:
 
     def call(self, *args: str | bytes) -> Any:
         """Sends one command and returns its reply: bytes, int, None or a list of these."""
-        parts = [arg if isinstance(arg, bytes) else arg.encode() for arg in args]
+        parts = [arg if isinstance(arg, bytes) else arg.encode(errors="surrogateescape") for arg in args]
         try:
             self._socket.sendall(hiredis.pack_command(tuple(parts)))  # type: ignore[arg-type]  # it takes any length
             while (reply := self._reader.gets()) is False:

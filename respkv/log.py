@@ -16,6 +16,8 @@ from typing import Any, Final, cast
 
 import structlog
 
+from respkv.printable import printable
+
 FILE_MODE: Final = 0o664  # less the umask: that others may write it is never meant
 
 
@@ -76,7 +78,16 @@ def setup(level: str = "info", format: str = "console", file: Path | None = None
 def _renderers(format: str, colours: bool) -> list[structlog.typing.Processor]:
     if format == "json":
         return [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
-    return [structlog.dev.ConsoleRenderer(colors=colours, exception_formatter=structlog.dev.plain_traceback)]
+    console = structlog.dev.ConsoleRenderer(colors=colours, exception_formatter=structlog.dev.plain_traceback)
+    return [structlog.processors.format_exc_info, _escape_controls, console]
+
+
+def _escape_controls(_logger: object, _level: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
+    """Keeps text from clients from forging log lines or controlling a terminal. Tracebacks keep their line breaks."""
+    for name, value in event.items():
+        if isinstance(value, str):
+            event[name] = "\n".join(map(printable, value.split("\n"))) if name == "exception" else printable(value)
+    return event
 
 
 def set_level(level: str) -> None:

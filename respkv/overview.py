@@ -11,6 +11,8 @@ from typing import Any, Final
 
 from respkv.client import Address, Client, ClientError, parse_info, parse_shards
 from respkv.cluster.topology import redis_id
+from respkv.config.advice import cluster_warnings
+from respkv.printable import printable
 
 SLOW: Final = 10
 _WORD_MAX: Final = 100
@@ -33,7 +35,12 @@ class NodeStatus:
     @property
     def reason(self) -> str:
         """The first sentence of `error`; what Redis says when it lets nobody in has many."""
-        return self.error.partition(". ")[0]
+        return printable(self.error.partition(". ")[0])
+
+    @property
+    def not_ready(self) -> str:
+        """Why the node cannot serve although it answers; empty if it is ready or too old to report that."""
+        return printable(self.info.get("not_ready_reason", ""))
 
 
 def gather(first: Address, slow: int = 0) -> list[NodeStatus]:
@@ -108,6 +115,15 @@ def find_leaders(nodes: Iterable[NodeStatus]) -> dict[int, str | None]:
     return {shard: node for shard, (_, node) in sorted(best.items())}
 
 
+def find_warnings(nodes: Iterable[NodeStatus]) -> list[str]:
+    """Returns the warnings about unsafe cluster settings that any of `nodes` reports, each once."""
+    found: dict[str, str] = {}
+    for node in nodes:
+        count, replicas = int(node.info.get("nodes", 0)), int(node.info.get("replication_factor", 0))
+        found |= cluster_warnings(count, replicas, has_example_secret=node.info.get("example_secret") == "1")
+    return list(found.values())
+
+
 def look(first: Address) -> dict[str, Any]:
     """All that a person wants to see at a glance, as JSON has it. Counts go on from look to look: their differences are
     what happened in between."""
@@ -134,7 +150,7 @@ def _node(node: NodeStatus) -> dict[str, Any]:
     }  # fmt: skip
     cpu = float(info.get("used_cpu_user", 0)) + float(info.get("used_cpu_sys", 0))
     return (
-        {"node": node.node, "address": node.address, "error": "", "cpu": cpu}
+        {"node": node.node, "address": node.address, "error": "", "not_ready": node.not_ready, "cpu": cpu}
         | {name: int(info.get(field_name, 0)) for name, field_name in counts.items()}
         | {"by_command": _by_command(info)}
     )
@@ -167,5 +183,5 @@ def _by_command(info: dict[str, str]) -> dict[str, dict[str, float]]:
 
 def _slow(node: NodeStatus, entry: Any) -> dict[str, Any]:
     _, at, took_us, words, client, *_ = entry
-    command = " ".join(word[:_WORD_MAX].decode(errors="backslashreplace") for word in words)
-    return {"node": node.node, "time": at, "us": took_us, "command": command, "client": client.decode()}
+    command = " ".join(printable(word[:_WORD_MAX]) for word in words)
+    return {"node": node.node, "time": at, "us": took_us, "command": command, "client": printable(client)}

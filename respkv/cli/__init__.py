@@ -12,8 +12,8 @@ import sys
 from collections.abc import Sequence
 
 from respkv import streams
-from respkv.cli import server
-from respkv.cli.words import refuse
+from respkv.cli import credentials, server
+from respkv.cli.words import complain, refuse
 from respkv.config import ConfigError
 
 
@@ -26,17 +26,20 @@ def main(argv: Sequence[str] | None = None) -> int:
         if flags is not None:
             return server.run(flags)
 
+        if words[:1] != ["server"]:  # a node does it once it has read its configuration
+            credentials.hide_from_process_list()
+
         from respkv.cli import commands
 
         status = commands.run(words)
         sys.stdout.flush()
     except ConfigError as error:
-        return refuse(error)
+        return refuse(credentials.redacted(str(error), words))
     except KeyboardInterrupt:
         return 130
     except OSError as error:
         if not isinstance(error, BrokenPipeError):  # by `respkv status | head`
-            print(f"respkv: {error.filename or 'standard output'}: {error.strerror}", file=sys.stderr)
+            complain(credentials.redacted(f"{error.filename or 'standard output'}: {error.strerror}", words))
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # what is left cannot be written at exit either
         return 1
     return status

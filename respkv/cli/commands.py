@@ -11,6 +11,7 @@ from cyclopts.exceptions import UnusedCliTokensError
 from cyclopts.help import ColumnSpec, DefaultFormatter, DescriptionRenderer, NameRenderer
 
 from respkv import __version__
+from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE, redacted, with_password
 from respkv.cli.words import path_given, refuse
 from respkv.config import Option, options
 from respkv.config.redis import as_text
@@ -71,10 +72,12 @@ STATUS = """Shows nodes, shards, leaders and how far each replica is.
 For example:
 
     respkv status
-    respkv status --url redis://:password@10.0.0.1:6379
+    RESPKVCLI_AUTH=password respkv status --url 10.0.0.1:6379
     respkv status --url localhost:7001 --json
 
-Exit status 0 if every node answers and every shard has a leader, else 1.
+Exit status 0 if every node answers and is ready, and every shard has a leader,
+else 1. A node that is cut off from a majority is not ready. Warnings about
+unsafe settings do not change the exit status.
 """
 
 TOP = """Shows what the cluster is doing, anew every second: nodes, shards, commands,
@@ -111,7 +114,7 @@ running Redis, Valkey or Redis Cluster.
 For example:
 
     respkv import dump.rdb
-    respkv import redis://:password@10.0.0.1:6379 --url localhost:7001
+    respkv import redis://10.0.0.1:6379 --url localhost:7001
 
 From a running server it copies what is there and then every write that
 follows, as a replica would. Stop what writes to the old server, end this with
@@ -143,6 +146,10 @@ For example:
 Exit status 0 if they are alike, else 1.
 """
 
+_PASSWORD = f"The password may be in {AUTH_VARIABLE}."
+_SOURCE_PASSWORD = f"The password may be in {SOURCE_AUTH_VARIABLE}."
+_URL = Annotated[str, Parameter(help=f"Any node of the cluster. {_PASSWORD}")]
+
 app = App(
     name="respkv", version=f"respkv {__version__}", version_flags=["--version"], help=ABOUT, help_format="plaintext"
 )
@@ -153,9 +160,10 @@ def run(words: Sequence[str]) -> int:
     try:
         result = app(words, exit_on_error=False, print_error=False, result_action="return_value")
     except UnusedCliTokensError as error:
-        return refuse(f"unexpected argument {error.unused_tokens[0]!r}" if error.unused_tokens else error)
+        reason = f"unexpected argument {error.unused_tokens[0]!r}" if error.unused_tokens else str(error)
+        return refuse(redacted(reason, words))
     except CycloptsError as error:
-        return refuse(error)
+        return refuse(redacted(str(error), words))
     return result if isinstance(result, int) else 0
 
 
@@ -223,24 +231,24 @@ def _cluster(
 @app.command(name="status", help=STATUS)
 def _status(
     *,
-    url: Annotated[str, Parameter(help="Any node of the cluster.")] = "redis://127.0.0.1:6379",
+    url: _URL = "redis://127.0.0.1:6379",
     json: Annotated[bool, Parameter(negative="", help="Print JSON.")] = False,
 ) -> int:
     from respkv.cli import status
 
-    return status.run(url, as_json=json)
+    return status.run(with_password(url), as_json=json)
 
 
 @app.command(name="top", help=TOP)
 def _top(
     *,
-    url: Annotated[str, Parameter(help="Any node of the cluster.")] = "redis://127.0.0.1:6379",
+    url: _URL = "redis://127.0.0.1:6379",
     every: Annotated[float, Parameter(help="Seconds between two looks.")] = 1.0,
     once: Annotated[bool, Parameter(negative="", help="Show one second, and end.")] = False,
 ) -> int:
     from respkv.cli import top
 
-    return top.run(url, every, once=once)
+    return top.run(with_password(url), every, once=once)
 
 
 @app.command(name="check", help=CHECK)
@@ -255,16 +263,17 @@ def _keyslot(
     key: Annotated[str, Parameter(name="KEY", help="The key.")],
     /,
     *,
-    url: Annotated[str | None, Parameter(help="Any node of a running cluster.", show_default=False)] = None,
+    url: Annotated[
+        str | None, Parameter(help=f"Any node of a running cluster. {_PASSWORD}", show_default=False)
+    ] = None,
 ) -> int:
     from respkv.cli import keyslot
 
-    return keyslot.run(key, url)
+    return keyslot.run(key, None if url is None else with_password(url))
 
 
-_SOURCE = "An RDB file, or redis://[[user]:password@]host:port. [default: the input]"
+_SOURCE = f"An RDB file, or redis://[[user]:password@]host:port. {_SOURCE_PASSWORD} [default: the input]"
 _FILE = "The file to write; it must not be there. [default: the output]"
-_URL = Annotated[str, Parameter(help="Any node of the cluster.")]
 
 
 @app.command(name="import", help=IMPORT)
@@ -278,7 +287,9 @@ def _import(
 ) -> int:
     from respkv.cli import moving
 
-    return moving.run_import(source, url, replaces=replace, once=once)
+    if moving.is_address(source):
+        source = with_password(source, SOURCE_AUTH_VARIABLE)
+    return moving.run_import(source, with_password(url), replaces=replace, once=once)
 
 
 @app.command(name="export", help=EXPORT)
@@ -290,16 +301,17 @@ def _export(
 ) -> int:
     from respkv.cli import moving
 
+    url = with_password(url)
     return moving.run_export(path_given("FILE", file), url) if file else moving.run_export_to_stream(url)
 
 
 @app.command(name="compare", help=COMPARE)
 def _compare(
-    source: Annotated[str, Parameter(name="SOURCE", help="The other server: redis://host:port.")],
+    source: Annotated[str, Parameter(name="SOURCE", help=f"The other server: redis://host:port. {_SOURCE_PASSWORD}")],
     /,
     *,
     url: _URL = "redis://127.0.0.1:6379",
 ) -> int:
     from respkv.cli import moving
 
-    return moving.run_compare(source, url)
+    return moving.run_compare(with_password(source, SOURCE_AUTH_VARIABLE), with_password(url))

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
-import sys
 from typing import Any
 
 from respkv.cli.status import address_of
+from respkv.cli.words import complain
 from respkv.client import Client, ClientError
 from respkv.cluster.slots import slot_of
+from respkv.printable import printable
 
 
 def run(key: str, url: str | None) -> int:
@@ -20,7 +21,7 @@ def run(key: str, url: str | None) -> int:
         with Client(address_of(url)) as client:
             shards = client.call("CLUSTER", "SHARDS")
     except ClientError as error:
-        print(f"respkv: {error}", file=sys.stderr)
+        complain(error)
         return 1
     for number, shard in enumerate(shards):
         found = _pairs(shard)
@@ -35,7 +36,7 @@ def run(key: str, url: str | None) -> int:
 def _leader(nodes: list[Any]) -> str:
     for node in map(_pairs, nodes):
         if node.get(b"role") == b"master":
-            return f"{node.get(b'ip', b'?').decode()}:{node.get(b'port', 0)}"
+            return f"{printable(node.get(b'ip', b'?'))}:{node.get(b'port', 0)}"
     return "unknown"
 
 

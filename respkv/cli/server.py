@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import gc
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+from respkv.cli.credentials import hide_from_process_list
 from respkv.cli.words import path_given
 from respkv.config import ConfigError, load, options
 from respkv.config.environment import CONFIG_VARIABLE
@@ -33,14 +34,16 @@ def plain_flags(words: Sequence[str]) -> dict[str, str] | None:
     return found
 
 
-def run(flags: Mapping[str, str]) -> int:
-    """Runs a node in the foreground and returns the exit status. Raises ConfigError."""
+def run(flags: Mapping[str, str], on_listening: Callable[[], None] = lambda: None) -> int:
+    """Runs a node in the foreground and returns the exit status; see `respkv.node.run`. Raises ConfigError."""
     given = dict(flags)
     config = given.pop("config", None)
     file = None if config is None else path_given("--config", config)
     if file is None and os.environ.get(CONFIG_VARIABLE):
         file = path_given(CONFIG_VARIABLE, os.environ[CONFIG_VARIABLE])
     loaded = load(file, flags=given)
+    # `respkv.health` reads the node's flags, and needs the key to connect to a port that speaks only TLS.
+    hide_from_process_list(keep=["--tls-key-file-pass"] if loaded.tls_port == loaded.port else [])
 
     gc.disable()  # what importing makes stays: no collection need look at it
     from respkv import log, node
@@ -55,4 +58,6 @@ def run(flags: Mapping[str, str]) -> int:
     for remark in loaded.remarks:
         log.get_logger().warning("config_remark", option=remark.option, reason=remark.reason)
     preflight.check(loaded)
-    return node.run(loaded)
+    for option, reason in preflight.warnings(loaded).items():
+        log.get_logger().warning("unsafe_configuration", option=option, reason=reason)
+    return node.run(loaded, on_listening)

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-import sys
-from typing import Any
+import json
+from typing import TYPE_CHECKING, Any
 
-import msgspec
-
-from respkv.cli.words import console
+from respkv.cli.words import cell, complain, console
 from respkv.client import Address
 from respkv.config import ConfigError
-from respkv.overview import NodeStatus, find_leaders, gather
+from respkv.overview import NodeStatus, find_leaders, find_warnings, gather
+from respkv.printable import printable
+
+if TYPE_CHECKING:
+    from rich.table import Table
+    from rich.text import Text
 
 
 def address_of(url: str) -> Address:
@@ -25,12 +28,13 @@ def run(url: str, *, as_json: bool) -> int:
     nodes = gather(address_of(url))
     leaders = find_leaders(nodes)
     if as_json:
-        print(msgspec.json.format(msgspec.json.encode(as_data(nodes))).decode())
+        print(json.dumps(as_data(nodes), indent=2))
     elif all(node.error for node in nodes):
-        print(f"respkv: {nodes[0].reason}", file=sys.stderr)
+        complain(nodes[0].reason)
     else:
         _show(nodes)
-    return 0 if all(not node.error for node in nodes) and leaders and None not in leaders.values() else 1
+    all_serve = not any(node.error or node.not_ready for node in nodes)
+    return 0 if all_serve and leaders and None not in leaders.values() else 1
 
 
 def as_data(nodes: list[NodeStatus]) -> dict[str, Any]:
@@ -38,61 +42,73 @@ def as_data(nodes: list[NodeStatus]) -> dict[str, Any]:
     return {
         "nodes": [
             {"node": node.node, "address": node.address, "error": node.error or None, "info": node.info}
+            | {"not_ready": node.not_ready or None}
             | {"shards": {str(shard): values for shard, values in node.shards.items()}}
             for node in nodes
         ],
         "leaders": {str(shard): leader for shard, leader in find_leaders(nodes).items()},
+        "warnings": find_warnings(nodes),
     }
 
 
 def _show(nodes: list[NodeStatus]) -> None:
-    from rich.markup import escape
+    out = console()
+    out.print(_nodes_table(nodes))
+    for node in nodes:
+        if problem := node.reason or node.not_ready:
+            print(printable(f"{node.node}: {problem}"))
+    out.print(_shards_table(nodes))
+    for warning in find_warnings(nodes):
+        print(f"warning: {warning}")
+
+
+def _nodes_table(nodes: list[NodeStatus]) -> Table:
     from rich.table import Column, Table
 
-    out = console()
     address = "cluster view" if len(nodes) > 1 else "address"  # as CLUSTER NODES has them
     names = (Column("node", no_wrap=True), Column(address, no_wrap=True))
     table = Table(*names, "state", "leads", "replicas", "keys", "size", "clients", title="Nodes", title_justify="left")
     for node in nodes:
         roles = [values.get("role") for values in node.shards.values()]
-        state = "[red]refuses" if node.refuses else "[red]down" if node.error else "[green]up"
         keys = sum(int(values.get("keys", 0)) for values in node.shards.values())
         size = sum(int(values.get("bytes", 0)) for values in node.shards.values())
-        counts = (str(roles.count("leader")), str(len(roles)), str(keys), human_bytes(size))
-        clients = node.info.get("connected_clients", "")
-        row = (state, *(counts if not node.error else ("", "", "", "")), clients)
-        table.add_row(escape(node.node), escape(node.address), *row)  # [fe80::1] would be a style
-    out.print(table)
-    for node in nodes:
-        if node.error:
-            print(f"{node.node}: {node.reason}")
+        counts = (roles.count("leader"), len(roles), keys, human_bytes(size), node.info.get("connected_clients", ""))
+        table.add_row(cell(node.node), cell(node.address), _state(node), *map(cell, () if node.error else counts))
+    return table
+
+
+def _state(node: NodeStatus) -> Text:
+    if node.error:
+        return cell("refuses" if node.refuses else "down", "red")
+    return cell("not ready", "red") if node.not_ready else cell("up", "green")
+
+
+def _shards_table(nodes: list[NodeStatus]) -> Table:
+    from rich.table import Table
 
     columns = ("shard", "node", "role", "term", "commit", "applied", "lag", "keys", "size")
     table = Table(*columns, title="Shards", title_justify="left")
-    leaders = find_leaders(nodes)
-    for shard, leader in leaders.items():
+    for shard, leader in find_leaders(nodes).items():
         replicas = [node for node in nodes if shard in node.shards]
         replicas.sort(key=lambda node: node.node != leader)
         commit = max(int(node.shards[shard].get("commit", 0)) for node in replicas)
         if leader is None:
-            table.add_row(str(shard), "[red]no leader")
+            table.add_row(str(shard), cell("no leader", "red"))
         for node in replicas:
-            table.add_row(str(shard), node.node, *_replica_row(node.shards[shard], commit))
+            table.add_row(str(shard), cell(node.node), *_replica_row(node.shards[shard], commit))
         table.add_section()
-    out.print(table)
+    return table
 
 
-def _replica_row(values: dict[str, str], commit: int) -> tuple[str, ...]:
+def _replica_row(values: dict[str, str], commit: int) -> tuple[Text, ...]:
     role = values.get("role", "?")
     lag = commit - int(values.get("applied", 0))
     return (
-        {"leader": "[bold]leader", "learner": "[yellow]learner"}.get(role, role),
-        values.get("term", ""),
-        values.get("commit", ""),
-        values.get("applied", ""),
-        f"[yellow]{lag}" if lag else "0",
-        values.get("keys", ""),
-        human_bytes(int(values["bytes"])) if "bytes" in values else "",
+        cell(role, {"leader": "bold", "learner": "yellow"}.get(role, "")),
+        *(cell(values.get(name, "")) for name in ("term", "commit", "applied")),
+        cell(lag, "yellow" if lag else ""),
+        cell(values.get("keys", "")),
+        cell(human_bytes(int(values["bytes"])) if "bytes" in values else ""),
     )
 
 

@@ -33,6 +33,7 @@ from respkv.config.environment import CONFIG_VARIABLE, variables
 from respkv.config.tree import ENVIRONMENT_PREFIX
 from respkv.log import FILE_MODE
 from respkv.overview import NodeStatus, find_leaders
+from respkv.printable import printable
 from respkv.signals import WITHOUT_EFFECT
 
 POLL_S: Final = 0.5
@@ -348,7 +349,7 @@ def extent(cluster: Cluster) -> str:
 
 def say(text: str) -> None:
     with _output():
-        print(f"{time.strftime('%H:%M:%S')} {text}")
+        print(f"{time.strftime('%H:%M:%S')} {printable(text)}")
 
 
 @contextmanager

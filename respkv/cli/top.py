@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from typing import Any, Final
 
 from rich.console import Group
 from rich.live import Live
-from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
 from respkv.cli import words
 from respkv.cli.status import address_of, human_bytes
+from respkv.cli.words import cell
 from respkv.config import ConfigError
 from respkv.overview import look
 
@@ -31,7 +30,7 @@ def run(url: str, every_s: float, *, once: bool) -> int:
     address, console = address_of(url), words.console()
     before = look(address)
     if all(node["error"] for node in before["nodes"]):
-        print(f"respkv: {before['nodes'][0]['error']}", file=sys.stderr)
+        words.complain(before["nodes"][0]["error"])
         return 1
     history: list[float] = []
     is_still = once or not console.is_terminal
@@ -74,7 +73,8 @@ def _screen(now: dict[str, Any], before: dict[str, Any], history: list[float]) -
     highest = max(*history, 1)
     bars = "".join(_BARS[round(value / highest * (len(_BARS) - 1))] for value in history)
     head = Text.assemble((f"{history[-1]:,.0f} commands/s  ", "bold"), (bars, "cyan"))
-    return Group(head, _nodes(now, before), _shards(now), _commands(called, seconds), _slow(now))
+    unready = [cell(f"{node['node']}: {node['not_ready']}", "red") for node in now["nodes"] if node.get("not_ready")]
+    return Group(head, _nodes(now, before), *unready, _shards(now), _commands(called, seconds), _slow(now))
 
 
 def _table(title: str, *columns: str) -> Table:
@@ -91,9 +91,9 @@ def _nodes(now: dict[str, Any], before: dict[str, Any]) -> Table:
     table = _table("Nodes", "node", "address", "commands/s", "CPU", "memory", "clients", "waiting")
     seconds = max(0.001, now["time"] - before["time"])
     for node in now["nodes"]:
-        names = escape(node["node"]), escape(node["address"])
+        names = cell(node["node"]), cell(node["address"])
         if node["error"]:
-            table.add_row(*names, f"[red]{escape(node['error'])}")
+            table.add_row(*names, cell(node["error"], "red"))
             continue
         since = _earlier(node, before)
         rate, cpu = ((node[name] - since[name]) / seconds for name in ("commands", "cpu"))
@@ -106,7 +106,7 @@ def _shards(now: dict[str, Any]) -> Table:
     table = _table("Shards", "shard", "leader", "keys", "size", "most behind")
     for shard in now["shards"]:
         largest = max(shard["replicas"], key=lambda replica: replica["term"])
-        leader = "[red]none" if shard["leader"] is None else escape(shard["leader"])
+        leader = cell("none", "red") if shard["leader"] is None else cell(shard["leader"])
         lag = max(replica["lag"] for replica in shard["replicas"])
         table.add_row(str(shard["shard"]), leader, f"{largest['keys']:,}", human_bytes(largest["bytes"]), f"{lag:,}")
     return table
@@ -117,7 +117,7 @@ def _commands(called: dict[str, dict[str, float]], seconds: float) -> Table:
     for name, each in sorted(called.items(), key=lambda item: -item[1]["calls"])[:_COMMANDS]:
         if calls := each["calls"]:
             counts = calls / seconds, each["us"] / calls, each["p99_us"]
-            table.add_row(escape(name), *(f"{count:,.0f}" for count in counts))
+            table.add_row(cell(name), *(f"{count:,.0f}" for count in counts))
     return table
 
 
@@ -126,5 +126,5 @@ def _slow(now: dict[str, Any]) -> Table:
     table.columns[3].justify = "left"
     for entry in now["slow"][:5]:
         at = time.strftime("%H:%M:%S", time.localtime(entry["time"]))
-        table.add_row(at, escape(entry["node"]), f"{entry['us'] / 1000:,.1f}", escape(entry["command"]))
+        table.add_row(at, cell(entry["node"]), f"{entry['us'] / 1000:,.1f}", cell(entry["command"]))
     return table

@@ -5,22 +5,30 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from respkv.config import ConfigError
 from respkv.config.typed import path_meant
 from respkv.config.values import directory
+from respkv.printable import printable
 
 if TYPE_CHECKING:
     from rich.console import Console
+    from rich.text import Text
 
 WIDE: Final = 400  # columns, more than any table needs
 
 
+def complain(problem: object) -> None:
+    """Prints an error on standard error, with control characters escaped."""
+    print(f"respkv: {printable(problem)}", file=sys.stderr)
+
+
 def refuse(reason: object) -> int:
     """Says on one line why something cannot be done; returns the exit status for that."""
-    print(f"respkv: {' '.join(str(reason).split()).rstrip('.')}", file=sys.stderr)
+    complain(" ".join(str(reason).split()).rstrip("."))
     return 2
 
 
@@ -32,7 +40,7 @@ def path_given(written: str, text: str) -> Path:
     except ValueError as error:
         raise ConfigError(written, str(error)) from None
     if remark:
-        print(f"respkv: {written}: {remark}", file=sys.stderr)
+        complain(f"{written}: {remark}")
     return found
 
 
@@ -42,11 +50,22 @@ def counted(count: int, noun: str) -> str:
 
 
 def console(*, stderr: bool = False) -> Console:
-    """What prints tables: as wide as the terminal, and whole where there is none."""
+    """What prints tables: as wide as the terminal, and whole where there is none.
+
+    It interprets neither markup nor emoji codes in strings; pass a `rich.text.Text` for a style.
+    """
     from rich.console import Console
 
-    found = Console(stderr=stderr)
-    return found if found.is_terminal else Console(width=WIDE, stderr=stderr)
+    plain = partial(Console, stderr=stderr, markup=False, emoji=False, highlight=False)
+    found = plain()
+    return found if found.is_terminal else plain(width=WIDE)
+
+
+def cell(value: object, style: str = "") -> Text:
+    """Returns a table cell that shows `value` literally, with control characters escaped."""
+    from rich.text import Text
+
+    return Text(printable(value), style)
 
 
 @contextmanager
@@ -55,7 +74,7 @@ def progress(what: str) -> Iterator[Callable[[int, int], None]]:
     from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 
     errors = console(stderr=True)
-    columns = (TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), TimeRemainingColumn())
+    columns = (TextColumn("{task.description}", markup=False), BarColumn(), TaskProgressColumn(), TimeRemainingColumn())
     with Progress(*columns, console=errors, transient=True, disable=not errors.is_terminal) as shown:
-        task = shown.add_task(what, total=None)
+        task = shown.add_task(printable(what), total=None)
         yield lambda done, total: shown.update(task, completed=done, total=total)

@@ -22,7 +22,7 @@ _LOGLEVELS: Final = {"debug": "debug", "info": "notice", "warning": "warning", "
 class Parameter:
     """One line of CONFIG GET. `live`: CONFIG SET may change it; `parse` (text to value) raises ValueError."""
 
-    value: str
+    value: str = dataclasses.field(repr=False)  # may be a password
     live: bool
     field: str | None = None  # of Config; None for what has no effect
     parse: Parser | None = None

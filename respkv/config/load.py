@@ -58,7 +58,7 @@ def _from_file(file: Path, remarks: list[Remark]) -> dict[str, Any]:
         raise ConfigError(str(file), str(error)) from None
     cluster = tables.pop("cluster", {})
     if not isinstance(cluster, dict):
-        raise ConfigError(f"{file}: cluster", f"must be a table, not {shown(cluster)}")
+        raise ConfigError(f"{file}: cluster", "must be a table, written as [cluster]")
     raw = tables | {f"cluster.{key}": value for key, value in cluster.items()}
     values: dict[str, Any] = {}
     for name, value in raw.items():

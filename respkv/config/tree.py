@@ -35,6 +35,7 @@ from respkv.config.values import (
     permissions,
     ratio,
     secret,
+    secret_line,
     share,
     size,
     text,
@@ -86,7 +87,7 @@ class Cluster:
     """The `[cluster]` table; it must be the same on every node."""
 
     id: str = option("", "id", CLUSTER_ID, "Tells clusters apart: nodes of different ids refuse each other.")
-    secret: str = option("", "secret", text(), "What nodes prove to each other when they connect.", secret=True)
+    secret: str = option("", "secret", secret_line, "What nodes prove to each other when they connect.", secret=True)
     shards: int = option(1, "shards", integer(1, SHARDS_MAX), "Number of shards of a new cluster.")
     replicas: int = option(1, "replicas", integer(1, 15), "Nodes that hold each shard; 3 survive the loss of one.")
     nodes: tuple[ClusterNode, ...] = ()
@@ -189,7 +190,9 @@ class Config:
         1, "lfu-decay-time", integer(0, INT_MAX), "Minutes without use that take one off; 0 is never.", live=True
     )
 
-    user: tuple[str, ...] = option((), "user", lines, "Users, each as in an ACL file without the first word.")
+    user: tuple[str, ...] = option(
+        (), "user", lines, "Users, each as in an ACL file without the first word.", secret=True
+    )
     aclfile: Path | None = option(None, "aclfile", path, "File of users, for ACL LOAD and ACL SAVE.")
     acl_pubsub_default: str = option(
         "resetchannels",
@@ -200,7 +203,7 @@ class Config:
     )
     acllog_max_len: int = option(128, "acllog-max-len", integer(0, LONG_MAX), "Most entries of ACL LOG.", live=True)
     rename_command: tuple[str, ...] = option(
-        (), "rename-command", lines, 'Commands under other names; "" for the new name disables one.'
+        (), "rename-command", lines, 'Commands under other names; "" for the new name disables one.', secret=True
     )
 
     tls_port: int = option(

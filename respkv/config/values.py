@@ -142,10 +142,18 @@ def whole(word: str) -> int:
 
 
 def secret(value: object) -> str:
-    """A password: any bytes."""
+    """A password: any bytes. The error does not show the value."""
     if not isinstance(value, str):
-        raise ValueError(f"must be a text, not {shown(value)}")
+        raise ValueError("must be a string: put it in quotes")
     return value
+
+
+def secret_line(value: object) -> str:
+    """A secret that fits on one line. The error does not show the value."""
+    found = secret(value)
+    if "\0" in found or "\n" in found:
+        raise ValueError("must not contain a line break or a NUL character")
+    return found
 
 
 def text(pattern: re.Pattern[str] | None = None, what: str = "a text", *, empty: bool = True) -> Parser:
@@ -160,10 +168,10 @@ def text(pattern: re.Pattern[str] | None = None, what: str = "a text", *, empty:
 
 
 def lines(value: object) -> tuple[str, ...]:
-    """Several texts: a list in TOML, one a line elsewhere."""
+    """Several texts: a list in TOML, one a line elsewhere. They may hold passwords, so the error shows none."""
     found = value.splitlines() if isinstance(value, str) else value
     if not isinstance(found, list) or not all(isinstance(line, str) and "\0" not in line for line in found):
-        raise ValueError(f"must be a list of texts, not {shown(value)}")
+        raise ValueError("must be a list of texts, each in quotes")
     return tuple(stripped for line in found if (stripped := line.strip()))
 
 

@@ -10,6 +10,8 @@ import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv import descriptors, offload, tls
 from respkv.acl.users import UsersError
 from respkv.config import Config, ConfigError
+from respkv.config.advice import cluster_warnings
+from respkv.config.example import is_example_secret
 from respkv.config.live import Live
 from respkv.disk import make_directory
 from respkv.server.limits.access import Access
@@ -26,6 +28,12 @@ def check(config: Config) -> None:
     _check_directory(config)
     descriptors.check(config)
     offload.check_threads()
+
+
+def warnings(config: Config) -> dict[str, str]:
+    """Returns the warnings to log at startup, by the option that each concerns."""
+    cluster = config.cluster
+    return cluster_warnings(len(cluster.nodes), cluster.replicas, has_example_secret=is_example_secret(cluster.secret))
 
 
 def _check_users(config: Config) -> None:

@@ -1,4 +1,4 @@
-"""`/healthz`, `/readyz` and what relies on them, on real nodes: `respkv.health` and conf/haproxy.cfg."""
+"""`/healthz`, `/readyz` and what relies on them, on real nodes: `respkv.health`, `status` and conf/haproxy.cfg."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from respkv import health
+from respkv import cli, health
 from respkv.client import Address, Client, parse_info
+from respkv.config.example import EXAMPLE_SECRET
 from tests.cluster import ROOT, NodeProcess, free_ports, running_cluster, wait_until
 from tests.compat.test_tls import Authority
 
@@ -38,7 +39,9 @@ def health_of(node: NodeProcess) -> str | None:
     return health.main(["--config", str(node.directory / "respkv.toml")])
 
 
-def test_probes_follow_the_majority_on_leaders_followers_and_nodes_without_a_replica(tmp_path: Path) -> None:
+def test_probes_follow_the_majority_on_leaders_followers_and_nodes_without_a_replica(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     with running_cluster(tmp_path, nodes=4, shards=1, start=False, REQUIREPASS=PASSWORD) as cluster:
         for node in cluster.nodes:
             node.options["METRICS_PORT"] = str(node.port + METRICS_OFFSET)
@@ -49,6 +52,9 @@ def test_probes_follow_the_majority_on_leaders_followers_and_nodes_without_a_rep
         for node in cluster.nodes:
             wait_for_readiness(node, 200)
             wait_until(lambda node=node: health_of(node) is None, "respkv.health passes")
+        monkeypatch.setenv("RESPKVCLI_AUTH", PASSWORD)
+        wait_until(lambda: cli.main(["status", "--url", f"127.0.0.1:{first.port}"]) == 0, "status passes")
+        assert "warning" not in capsys.readouterr().out
         [outsider] = [node for node in cluster.nodes if not node.shards()]
         leader = cluster.leader(0)
         followers = [node for node in cluster.nodes if node not in (leader, outsider)]
@@ -74,6 +80,18 @@ def test_probes_follow_the_majority_on_leaders_followers_and_nodes_without_a_rep
                 assert get(port, "/healthz") == (200, "ok\n")
             assert str(health_of(node)).startswith("not ready: ")
             assert "respkv_commands_total" in get(node.port + METRICS_OFFSET, "/any/other/path")[1]
+        assert cli.main(["status", "--url", f"127.0.0.1:{survivor.port}"]) == 1
+        assert f"{survivor.name}: cut off from the majority of shard 0" in capsys.readouterr().out
+
+
+def test_unsafe_settings_are_reported_at_startup_and_by_status(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with running_cluster(tmp_path, nodes=2, shards=1, replicas=1, CLUSTER_SECRET=EXAMPLE_SECRET) as cluster:
+        wait_until(lambda: cli.main(["status", "--url", f"127.0.0.1:{cluster.port}"]) == 0, "status passes")
+        for text in (capsys.readouterr().out, cluster.nodes[0].log()):
+            assert "keeps one replica" in text
+            assert "example secret" in text
 
 
 def test_nothing_after_the_request_line_is_executed(single: NodeProcess) -> None:

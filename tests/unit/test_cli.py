@@ -132,6 +132,18 @@ def test_nobody_there_is_status_1(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr() == ("", line)
 
 
+def test_status_fails_when_a_node_answers_but_is_cut_off(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    leader = NodeStatus("a:1", "n1", shards={0: {"role": "leader"}})
+    cut = NodeStatus("b:1", "n2", info={"not_ready_reason": "cut off"}, shards={0: {"role": "follower"}})
+    monkeypatch.setattr(status, "gather", lambda _first: [leader, cut])
+    assert main(["status"]) == 1
+    assert "n2: cut off" in capsys.readouterr().out
+    assert main(["status", "--json"]) == 1
+    assert '"not_ready": "cut off"' in capsys.readouterr().out
+
+
 def test_status_shows_addresses_whole_and_why_a_node_cannot_be_reached(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -86,6 +86,18 @@ def test_the_level_can_be_changed_for_loggers_that_exist(tmp_path: Path) -> None
     assert "\x1b" not in file.read_text()
 
 
+def test_text_from_clients_cannot_control_a_terminal_or_forge_a_line(tmp_path: Path) -> None:
+    file = tmp_path / "log"
+    log.setup("info", "console", file)
+    log.get_logger().info("first", user="a\x1b[2J")
+    logging.getLogger("library").warning("b\nforged")
+    log.get_logger().error("third", exc_info=ValueError("c\x1b[2J"))
+    first, second, _, traceback = file.read_text().splitlines()
+    assert r"a\x1b[2J" in first
+    assert r"b\nforged" in second
+    assert traceback == r"ValueError: c\x1b[2J"
+
+
 def test_a_log_file_that_cannot_be_opened_anew_harms_nobody(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "logs" / "log"
     file.parent.mkdir()

@@ -1,0 +1,76 @@
+"""Keeps passwords that are given to the command line out of the process list and out of error messages.
+
+Every user of a machine can read a process's arguments, but not its environment. The tools therefore take passwords from
+environment variables. Passwords in arguments are overwritten after startup, which leaves them visible for a moment.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+from urllib.parse import quote
+
+from respkv.config import options
+
+# Outside the RESPKV_ prefix, which holds the options of a node.
+AUTH_VARIABLE: Final = "RESPKVCLI_AUTH"
+SOURCE_AUTH_VARIABLE: Final = "RESPKVCLI_SOURCE_AUTH"
+
+_URL_PASSWORD: Final = re.compile(r"(?:[^:@]*://?)?[^:@]*:(.+)@|.*[?&]password=(.+)", re.DOTALL)
+_PASSWORD_FLAG: Final = re.compile(r"-a|--.*(pass|secret|auth$).*")  # also those that are misspelled, or of redis-cli
+_ARG_START_FIELD: Final = 45  # of /proc/PID/stat, counted from the field after the command name
+
+
+def with_password(url: str, variable: str = AUTH_VARIABLE) -> str:
+    """Returns `url` with the password from the environment `variable`, unless it has its own."""
+    password = os.environ.get(variable)
+    scheme, _, rest = url.partition("://") if "://" in url else ("redis", "", url)
+    login, _, address = rest.rpartition("@")
+    user, _, given = login.partition(":")
+    return f"{scheme}://{user}:{quote(os.fsencode(password), safe='')}@{address}" if password and not given else url
+
+
+def masked(words: Sequence[str], keep: Collection[str] = ()) -> list[str]:
+    """Returns `words` with each byte of a password or secret replaced by `*`, except the values of the flags `keep`."""
+    secret_flags = {option.flag for option in options().values() if option.secret}
+    found, previous = [], ""
+    for word in words:
+        name, equals, value = word.partition("=")
+        flag, prefix, value = (name, name + equals, value) if equals and name.startswith("--") else (previous, "", word)
+        if flag not in keep and (flag in secret_flags or _PASSWORD_FLAG.fullmatch(flag)):
+            value = _stars(value)
+        elif match := _URL_PASSWORD.match(value):
+            start, end = match.span(match.lastindex or 0)
+            value = value[:start] + _stars(value[start:end]) + value[end:]
+        found.append(prefix + value)
+        previous = "" if prefix else word
+    return found
+
+
+def _stars(text: str) -> str:
+    return "*" * len(os.fsencode(text))
+
+
+def redacted(message: str, words: Sequence[str]) -> str:
+    """Returns an error `message` in which the command line `words` that it quotes are masked."""
+    for word, mask in zip(words, masked(words), strict=True):
+        if word != mask:
+            for shown, hidden in ((word, mask), (repr(word)[1:-1], mask), (str(Path(word)), str(Path(mask)))):
+                message = re.sub(rf"(?<![\w-]){re.escape(shown)}(?![\w-])", hidden.replace("\\", r"\\"), message)
+    return message
+
+
+def hide_from_process_list(keep: Collection[str] = ()) -> None:
+    """Overwrites the passwords in this process's arguments. Does nothing on a system without Linux's /proc."""
+    with suppress(OSError, IndexError):
+        before = Path("/proc/self/cmdline").read_bytes()
+        after = os.fsencode("\0".join(masked(os.fsdecode(before).split("\0"), keep)))
+        if after != before and len(after) == len(before):
+            start = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[_ARG_START_FIELD])
+            with Path("/proc/self/mem").open("r+b", buffering=0) as memory:
+                memory.seek(start)
+                memory.write(after)

@@ -1,0 +1,19 @@
+"""Warnings about cluster settings that are valid but unsafe, for the startup log and for `respkv status`."""
+
+from __future__ import annotations
+
+
+def cluster_warnings(nodes: int, replicas: int, *, has_example_secret: bool) -> dict[str, str]:
+    """Returns the text of each warning by the option that it concerns."""
+    found = {}
+    if nodes > 1 and replicas == 1:
+        found["cluster.replicas"] = (
+            f"the cluster has {nodes} nodes but keeps one replica of each shard, so losing a node loses its keys: "
+            "create a cluster with cluster.replicas = 3 and move the data with respkv export and import"
+        )
+    if nodes > 1 and has_example_secret:
+        found["cluster.secret"] = (
+            "the cluster uses the published example secret, so anyone who reaches a peer port can act as a node: "
+            "set cluster.secret on all nodes to the output of openssl rand -hex 32"
+        )
+    return found

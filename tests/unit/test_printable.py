@@ -1,0 +1,36 @@
+"""Text from users is printed literally: no terminal escapes, markup or emoji codes take effect."""
+
+from __future__ import annotations
+
+import pytest
+
+from respkv import overview
+from respkv.cli import main, status
+from respkv.overview import NodeStatus
+from respkv.printable import printable
+
+TEXT = "a\x1b[2J:100:[/b][red]\x9b\r\u202e"
+SHOWN = r"a\x1b[2J:100:[/b][red]\x9b\r\u202e"
+
+
+def test_only_control_characters_and_invalid_bytes_are_escaped() -> None:
+    assert printable(TEXT) == printable(TEXT.encode()) == SHOWN
+    assert printable("größe 日本 \\".encode() + b"\xff\n") == r"größe 日本 \\xff\n"
+
+
+@pytest.mark.parametrize(("command", "count"), [("status", 4), ("top --once --every 0", 6)])
+def test_tables_show_text_literally(
+    command: str, count: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    slow = [[0, 0, 1, [b"GET", TEXT.encode()], b"client", b""]]
+    nodes = [NodeStatus("a:1", TEXT, shards={0: {"role": "leader"}}, slow=slow), NodeStatus("b:1", "n2", TEXT)]
+    nodes.append(NodeStatus("c:1", "n3", info={"not_ready_reason": TEXT}))
+    for module in (status, overview):
+        monkeypatch.setattr(module, "gather", lambda *_: nodes)
+    main(command.split())
+    assert capsys.readouterr().out.count(SHOWN) == count
+
+
+def test_errors_show_text_literally(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["check", "a\x1b[2J"]) == 2
+    assert r"a\x1b[2J" in capsys.readouterr().err
