@@ -1,8 +1,11 @@
 """`respkv.Server`: a node for one program, in a process of its own that ends with the program.
 
-The node's standard input is a pipe that nothing is ever written to. When the program ends, however that happens, the
-system closes it, and the node stops. What the program has forked may keep the pipe open, so the node also looks at
-whose child it is.
+The node's standard input is a socket to which the program never writes. When the program ends, however that happens,
+the system closes it, and the node stops. A fork of the program may keep the socket open, so the node also checks its
+parent's process id.
+
+The node reports on the same socket that it listens, so starting does not depend on passwords, TLS or ACL rules.
+Secret options reach it through its environment, because every user of the machine can read its arguments.
 """
 
 from __future__ import annotations
@@ -17,15 +20,15 @@ import sys
 import tempfile
 import threading
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 from urllib.parse import quote
 
-from respkv import launch
-from respkv.client import Address, Client, ClientError
-from respkv.config import ConfigError, load
+from respkv import launch, tls
+from respkv.client import Address
+from respkv.config import ConfigError, load, options
 
 if TYPE_CHECKING:
     import redis
@@ -34,10 +37,11 @@ if TYPE_CHECKING:
 HOST: Final = "127.0.0.1"
 LOG: Final = "respkv.log"
 _TRIES: Final = 5  # with other ports, if somebody takes one of them first
-_POLL_S: Final = 0.005
-_TEMPORARY: Final = "--temporary"
+START_TIMEOUT_S: Final = 600.0  # opening a large directory takes minutes
+STOP_TIMEOUT_S: Final = 30.0
 _REMOVE: Final = "import shutil, sys; shutil.rmtree(sys.argv[1], ignore_errors=True)"
 _LOOK_S: Final = 1.0
+_open_channels: set[socket.socket] = set()  # keeps a node running when its `Server` is garbage collected
 
 
 class ServerError(Exception):
@@ -68,6 +72,7 @@ class Server:
         self._options = {name.replace("_", "-"): _text(value) for name, value in options.items() if value is not None}
         self._has_own_port = port == 0
         self._process: subprocess.Popen[bytes] | None = None
+        self._channel: socket.socket | None = None
         self._program = os.getpid()
         self.start()
 
@@ -75,24 +80,31 @@ class Server:
     def url(self) -> str:
         """For any client: `redis://127.0.0.1:port`, or `unix://path` if there is an option `unixsocket`; with the
         password, if `requirepass` is one."""
-        path, address = self._config.unixsocket, self._address(self.port)
-        login = f":{quote(address.password, safe='')}@" if address.password else ""
+        return self._url(self._config.requirepass)
+
+    def _url(self, password: str = "") -> str:
+        path, address = self._config.unixsocket, Address.local(self._config.bind_addresses[0], self.port)
+        login = f":{quote(password, safe='')}@" if password else ""
         return f"redis://{login}{address}" if path is None else f"unix://{login}{path.absolute()}"
 
-    def _address(self, port: int) -> Address:
-        return replace(Address.local(self._config.bind_addresses[0], port), password=self._config.requirepass)
+    @property
+    def address(self) -> Address:
+        """The TCP address and credentials, for `respkv.client.Client`."""
+        config = self._config
+        address = Address.local(config.bind_addresses[0], self.port)
+        return replace(address, password=config.requirepass, tls=tls.for_tools(config))
 
     def client(self, **options: Any) -> redis.Redis:
         """A client of redis-py, with `options` of that. Raises ImportError where it is not installed."""
         import redis
 
-        return redis.Redis.from_url(self.url, **options)
+        return redis.Redis.from_url(self._url() if "password" in options else self.url, **options)
 
     def async_client(self, **options: Any) -> redis.asyncio.Redis:
         """The same for asyncio."""
         import redis.asyncio
 
-        return redis.asyncio.Redis.from_url(self.url, **options)
+        return redis.asyncio.Redis.from_url(self._url() if "password" in options else self.url, **options)
 
     def start(self) -> None:
         """Starts it again after `stop`, with the same port; what was in a temporary directory is gone. Does nothing
@@ -122,54 +134,48 @@ class Server:
                 return
 
     def _launch(self, ports: list[int]) -> None:
+        self._end_process()
         names = ("port", "cluster-port", "peer-port")
-        options = {"dir": str(self.directory), **dict(zip(names, map(str, ports), strict=True)), **self._options}
-        self._config = load(environ={}, flags=options)
+        given = {"dir": str(self.directory), **dict(zip(names, map(str, ports), strict=True)), **self._options}
+        self._config = load(environ={}, flags=given)
         self.directory = self._config.dir.absolute()  # without `~`, and wherever the program goes
         self.directory.mkdir(parents=True, exist_ok=True)
-        flags = [f"--{name}={value}" for name, value in options.items()]
-        marks = [_TEMPORARY, str(self.directory)] if self._is_temporary else []
+        flags, environment = _flags_and_environment(given)
+        temporary = str(self.directory) if self._is_temporary else ""
         log = self.directory / LOG
-        with log.open("ab") as output:
+        self._channel, theirs = socket.socketpair()
+        _open_channels.add(self._channel)
+        with theirs, log.open("ab") as output:
             began = output.tell()
             self._process = process = subprocess.Popen(
-                launch.command("respkv.embedded", *marks, "server", *flags),
-                stdin=subprocess.PIPE, stdout=output, stderr=output, start_new_session=True,
-                env={name: value for name, value in os.environ.items() if not name.startswith("RESPKV_")},
+                launch.command("respkv.embedded", temporary, "server", *flags),
+                stdin=theirs.fileno(), stdout=output, stderr=output, start_new_session=True, env=environment,
             )  # fmt: skip
-        while not self._answers(ports[0], process.pid):
-            if process.poll() is not None:
-                raise ServerError(log.read_bytes()[began:].decode(errors="replace").strip())
-            time.sleep(_POLL_S)
-
-    def _answers(self, port: int, pid: int) -> bool:
-        """Whether this very process does: another one may have taken the port."""
-        try:
-            if self._config.unixsocket is not None:  # which is opened last
-                with socket.socket(socket.AF_UNIX) as unix:
-                    unix.connect(str(self._config.unixsocket))
-            client = Client(self._address(port))
-        except (ClientError, OSError):
-            return False
-        try:
-            return b"process_id:%d\r\n" % pid in client.call("INFO", "server")
-        except ClientError as error:
-            return bool(error.code)  # a password is asked for
-        finally:
-            client.close()
+        if not _wait_until_listening(process, self._channel):
+            logged = log.read_bytes()[began:].decode(errors="replace").strip()
+            raise ServerError(logged or f"the node exited with status {process.returncode}")
 
     def stop(self) -> None:
-        """Ends it, and waits for that. What it has answered is on the disk. A process that the program has forked
-        cannot end it."""
+        """Stops the node and waits for it; acknowledged writes are on disk. A node that has not exited after
+        `STOP_TIMEOUT_S` is killed. Does nothing in a process that the program has forked."""
         if os.getpid() != self._program:
             return
-        if self._process is not None:
-            self._process.terminate()
-            self._process.wait()
-            assert self._process.stdin is not None
-            self._process.stdin.close()
+        self._end_process()
         if self._is_temporary:
             shutil.rmtree(self.directory, ignore_errors=True)
+
+    def _end_process(self) -> None:
+        if (process := self._process) is not None:
+            process.terminate()
+            process.send_signal(signal.SIGCONT)  # a suspended process does not handle SIGTERM
+            try:
+                process.wait(STOP_TIMEOUT_S)
+            except subprocess.TimeoutExpired:
+                process.kill()
+                process.wait()
+        if self._channel is not None:
+            self._channel.close()
+            _open_channels.discard(self._channel)
 
     def __enter__(self) -> Self:
         self.start()
@@ -179,7 +185,7 @@ class Server:
         self.stop()
 
     def __repr__(self) -> str:
-        return f"<respkv.Server {self.url}>"
+        return f"<respkv.Server {self._url()}>"
 
 
 def _text(value: object) -> str:
@@ -187,6 +193,28 @@ def _text(value: object) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
     return "\n".join(map(str, value)) if isinstance(value, (list, tuple)) else str(value)
+
+
+def _flags_and_environment(given: dict[str, str]) -> tuple[list[str], dict[str, str]]:
+    """Returns the node's flags and environment for options by flag name. Secret ones go into the environment."""
+    variables = {option.flag[2:]: option.variable for option in options().values() if option.secret}
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("RESPKV_")}
+    flags = [f"--{name}={value}" for name, value in given.items() if name not in variables]
+    return flags, inherited | {variables[name]: value for name, value in given.items() if name in variables}
+
+
+def _wait_until_listening(process: subprocess.Popen[bytes], channel: socket.socket) -> bool:
+    """Waits for the node's report on `channel`; returns False if it exits instead. Raises ServerError on a timeout."""
+    deadline = time.monotonic() + START_TIMEOUT_S
+    channel.settimeout(_LOOK_S)  # a fork of the program may hold the other end open after the node has exited
+    while process.poll() is None:
+        if time.monotonic() > deadline:
+            raise ServerError(f"the node did not start within {START_TIMEOUT_S:g} seconds")
+        with suppress(TimeoutError, subprocess.TimeoutExpired):
+            if channel.recv(1):
+                return True
+            process.wait(_LOOK_S)
+    return False
 
 
 def _free_ports(wanted: int) -> list[int]:
@@ -203,7 +231,7 @@ def _end_with(program: int, temporary: str | None) -> None:
     """Ends this node when `program` has ended, or has let go of it. Nobody misses what is temporary: then the node
     becomes the process that removes it, at once and whatever it is doing."""
     while os.getppid() == program:
-        if select.select([sys.stdin], [], [], _LOOK_S)[0]:  # the pipe has ended
+        if select.select([sys.stdin], [], [], _LOOK_S)[0]:  # the socket is closed
             break
     if temporary is None:
         os.kill(os.getpid(), signal.SIGTERM)
@@ -212,12 +240,20 @@ def _end_with(program: int, temporary: str | None) -> None:
 
 
 def _main(words: list[str]) -> int:
-    """`words`: what the `respkv` command takes, behind `_TEMPORARY` and the directory that goes with the program."""
-    temporary = words[1] if words[0] == _TEMPORARY else None
-    threading.Thread(target=_end_with, args=(os.getppid(), temporary), daemon=True).start()
-    from respkv import cli
+    """Runs the node. `words` are the temporary directory (empty if there is none), "server" and the flags."""
+    temporary, _, *flags = words
+    threading.Thread(target=_end_with, args=(os.getppid(), temporary or None), daemon=True).start()
+    from respkv.cli import server
+    from respkv.cli.words import refuse
 
-    return cli.main(words if temporary is None else words[2:])
+    def report() -> None:
+        with suppress(OSError):  # the program has ended
+            os.write(sys.stdin.fileno(), b"1")
+
+    try:
+        return server.run(dict(flag.removeprefix("--").split("=", 1) for flag in flags), report)
+    except ConfigError as error:
+        return refuse(error)
 
 
 if __name__ == "__main__":

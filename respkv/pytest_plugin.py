@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     import redis
 
     from respkv import Server
+
+CLEANUP_TIMEOUT_S: Final = 30.0
 
 
 @pytest.fixture(scope="session")
@@ -37,21 +39,50 @@ def respkv_server(respkv_options: dict[str, Any]) -> Iterator[Server]:
 
 
 @pytest.fixture
-def respkv_client(respkv_server: Server) -> Iterator[redis.Redis]:
-    """A client of it. Before each test all databases are empty, and nothing runs or waits that another one has left."""
+def respkv_client(respkv_server: Server, _respkv_restored: None) -> Iterator[redis.Redis]:
+    """A client of the server. Before each test all databases are empty, and no earlier command runs or blocks."""
+    from redis import RedisError
+
+    try:
+        with respkv_server.client(socket_timeout=CLEANUP_TIMEOUT_S) as client:
+            _tidy_up(client)
+    except RedisError:
+        respkv_server.stop()
+        respkv_server.start()
+        with respkv_server.client(socket_timeout=CLEANUP_TIMEOUT_S) as client:
+            _tidy_up(client)
     with respkv_server.client() as client:
-        _tidy_up(client)
         yield client
 
 
+@pytest.fixture
+def _respkv_restored(respkv_server: Server) -> Iterator[None]:
+    """Undoes what one test does to the server's process, users and configuration."""
+    from respkv.server_state import preserved
+
+    with preserved(respkv_server):
+        yield
+
+
+@pytest.fixture(autouse=True)
+def _respkv_restored_without_client(request: pytest.FixtureRequest) -> None:
+    """Extends `_respkv_restored` to tests that use only the server. Other tests start no server."""
+    if "respkv_server" in request.fixturenames:
+        from respkv import Server
+
+        if isinstance(request.getfixturevalue("respkv_server"), Server):  # a project may override the fixture
+            request.getfixturevalue("_respkv_restored")
+
+
 def _tidy_up(client: redis.Redis) -> None:
-    """Settings, users and subscriptions stay."""
+    """Ends running scripts and functions, unblocks clients, and deletes all functions and keys."""
     from redis import ResponseError
 
-    with suppress(ResponseError):  # there is none
-        client.script_kill()
+    for kill in (client.script_kill, client.function_kill):
+        with suppress(ResponseError):  # none is running
+            kill()
     for other in client.client_list():
-        if "b" in other["flags"]:  # it would take what the next test gives
+        if "b" in other["flags"]:  # it would consume what the next test writes
             client.client_unblock(int(other["id"]))
     client.function_flush()
     client.flushall()

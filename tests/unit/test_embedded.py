@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import signal
 import subprocess
@@ -14,6 +15,7 @@ import pytest
 import redis
 
 import respkv
+from respkv import embedded
 from tests.cluster import ROOT, wait_until
 
 pytest_plugins = ["pytester"]
@@ -81,6 +83,39 @@ def test_starting_it_twice_is_starting_it_once() -> None:
             assert client.get("a") is None
 
 
+def test_secrets_appear_in_neither_the_process_list_nor_the_repr(monkeypatch: pytest.MonkeyPatch) -> None:
+    commands, popen = [], subprocess.Popen
+    monkeypatch.setattr(subprocess, "Popen", lambda command, **more: commands.append(command) or popen(command, **more))
+    secrets = {"cluster_secret": "hunter2", "user": ["al on >hunter2 +ping"], "rename_command": "INFO hunter2"}
+    with respkv.Server(requirepass="hunter2", **secrets) as server, server.client() as client:
+        assert "hunter2" not in f"{commands} {server!r} {server.address!r}"
+        assert client.execute_command("hunter2", "server")
+        assert client.auth("hunter2", "al")
+
+
+def test_it_starts_after_acl_has_changed_the_password(tmp_path: Path) -> None:
+    with respkv.Server(tmp_path, requirepass="old") as server, server.client() as client:
+        client.execute_command("ACL SETUSER default resetpass >new")
+    with server, server.client(password="new") as client:
+        assert client.ping()
+
+
+def test_neither_starting_nor_stopping_waits_forever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(embedded, "START_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(embedded, "STOP_TIMEOUT_S", 0.0)
+    os.mkfifo(tmp_path / "log")  # opening it blocks
+    with pytest.raises(respkv.ServerError, match="did not start within"):
+        respkv.Server(log_file=tmp_path / "log")
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_the_node_outlives_the_last_reference_to_its_server(tmp_path: Path) -> None:
+    with respkv.Server(tmp_path).client() as client:
+        gc.collect()
+        assert client.blpop("nothing", 0.2) is None
+        os.kill(client.info()["process_id"], signal.SIGKILL)
+
+
 def test_a_fork_of_the_program_does_not_end_it() -> None:
     with respkv.Server() as server, server.client() as client:
         child = os.fork()
@@ -116,7 +151,9 @@ def test_no_directory_that_was_named_goes_with_the_program(tmp_path: Path, monke
 
 
 def test_nothing_stays_of_a_program_that_ends_while_its_server_starts(tmp_path: Path) -> None:
-    program = "import os; from respkv.embedded import Server; Server._answers = lambda *_: os._exit(0); Server()"
+    program = (
+        "import os; from respkv import embedded as e; e._wait_until_listening = lambda *_: os._exit(0); e.Server()"
+    )
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, env=os.environ | {"TMPDIR": str(tmp_path)}, check=True)
     wait_until(lambda: not list(tmp_path.iterdir()), "the end of the data", 30)
 
@@ -197,3 +234,61 @@ def test_what_a_test_leaves_behind_does_not_disturb_the_next(pytester: pytest.Py
         """
     )
     pytester.runpytest_subprocess("-p", "no:xdist").assert_outcomes(passed=2)
+
+
+def test_fixtures_recover_from_whatever_a_test_does_to_the_server(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile(
+        """
+        import os
+        import signal
+        import socket
+        import time
+
+        import pytest
+
+        from respkv import server_state
+
+        LIBRARY = "#!lua name=a\\nredis.register_function('f', function() redis.call('SET', 0, 1) while 1 do end end)"
+        OPEN = []
+
+        @pytest.fixture(scope="session", autouse=True)
+        def setup(respkv_server):
+            server_state.TIMEOUT_S = 1.0
+            with respkv_server.client() as client:
+                client.execute_command("ACL SETUSER app on >a ~app:* +get (~other:* +set)")
+                client.config_set("maxmemory", "100mb")
+                return client.acl_list()
+
+        def run_function(server, client):
+            client.function_load(LIBRARY)
+            OPEN.append(socket.create_connection(("127.0.0.1", server.port)))
+            OPEN[-1].sendall(b"FCALL f 0\\r\\n")
+            while client.function_stats()[1] is None:
+                time.sleep(0.01)
+
+        def send(*commands):
+            return lambda server, client: [client.execute_command(*command.split()) for command in commands]
+
+        @pytest.mark.parametrize("damage", [
+            run_function,
+            send("CONFIG SET maxmemory 1", "ACL SETUSER app -get", "ACL SETUSER b on", "CLIENT PAUSE 999999 WRITE"),
+            send("ACL SETUSER default resetpass >new"),
+            send("CLIENT PAUSE 999999 ALL"),
+            lambda server, client: server.stop(),
+            lambda server, client: os.kill(client.info()["process_id"], signal.SIGSTOP),
+            send(),
+        ])
+        def test_damages(respkv_client, respkv_server, setup, damage):
+            assert respkv_client.incr("k") == 1
+            assert [line.replace(" sanitize-payload", "") for line in respkv_client.acl_list()] == setup
+            assert respkv_client.config_get("maxmemory") == {"maxmemory": str(100 << 20)}
+            damage(respkv_server, respkv_client)
+
+        @pytest.mark.parametrize("turn", range(2))
+        def test_uses_only_the_server(respkv_server, turn):
+            with respkv_server.client() as client:
+                assert client.incr("k") == turn + 2
+                client.execute_command("ACL SETUSER default -incrby")
+        """
+    )
+    pytester.runpytest_subprocess("-p", "no:xdist").assert_outcomes(passed=9)
