@@ -8,6 +8,7 @@ from respkv.cli.process import running_pid
 from respkv.cli.words import counted, progress
 from respkv.config import ConfigError
 from respkv.finding import Finding
+from respkv.printable import printable
 
 
 def run(directory: Path) -> int:
@@ -47,13 +48,13 @@ def run(directory: Path) -> int:
     if not any(finding.is_damage for finding in findings):
         findings += _gaps(directory, begins_behind)
     for finding in findings:
-        print(f"{finding.file} at {finding.offset}: {finding.kind}: {finding.detail}")
+        print(printable(f"{finding.file} at {finding.offset}: {finding.kind}: {finding.detail}"))
     looked_at = f"{counted(len(shards), 'shard')}{' and the journal' if journal.is_dir() else ''}"
     files = [path for part in (*shards, journal) for path in part.rglob("*") if path.is_file()]
     size_mb = sum(path.stat().st_size for path in files) / (1 << 20)
     damage = [finding for finding in findings if finding.is_damage]
     verdict = counted(len(damage), "damaged place") if damage else "no damage"
-    print(f"{directory}: {verdict} in {looked_at} ({counted(len(files), 'file')}, {size_mb:.1f} MB)")
+    print(f"{printable(directory)}: {verdict} in {looked_at} ({counted(len(files), 'file')}, {size_mb:.1f} MB)")
     return 1 if damage else 0
 
 
