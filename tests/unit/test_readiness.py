@@ -30,13 +30,14 @@ class Node:
         if "n1" in replicas:
             elections = SimpleNamespace(prevotes=None)
             self.group = SimpleNamespace(votes=True, leader=False, readable=False, leader_id="n2", elections=elections)
+        self.hint = "n2"
         self.reads: list[Any] = []
         fakes: Any = [SimpleNamespace(id=0, replicas=replicas)], [self], self.links, self.access
         self.readiness = Readiness(Config(), *fakes)
         self.readiness.phase = None
 
     def leader(self) -> tuple[str, int] | None:
-        name = "n2" if self.group is None else self.group.leader_id
+        name = self.hint if self.group is None else self.group.leader_id
         return None if name is None else (name, 1)
 
     def read(self, caller: Any, token: int, args: list[bytes]) -> None:
@@ -100,6 +101,16 @@ def test_a_node_without_a_vote_asks_the_leader(monkeypatch: pytest.MonkeyPatch, 
     assert node.problem_after(GRACE_S / 2) is None
     assert node.problem_after(GRACE_S / 2) is not None
     node.answer(errors.cluster_down())  # one probe is in flight at a time
+    assert node.problem_after(0) is not None
+
+
+def test_a_new_guess_of_the_leader_does_not_make_a_node_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node(monkeypatch, ("n2", "n3", "n4"))
+    node.problem_after(0)
+    node.answer(0)
+    node.links.intersection_update({"n3"})
+    assert "cut off" in str(node.problem_after(0))
+    node.hint = "n3"
     assert node.problem_after(0) is not None
 
 

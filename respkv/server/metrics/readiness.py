@@ -58,15 +58,23 @@ class _LeaderContact(Nobody):
             self._seen_at = Clock.now()
 
     def problem(self, now: float) -> str | None:
-        shard, leader = self._shard, self._proposer.leader()
-        reachable = sum(name == self._node or name in self._links for name in shard.replicas)
-        if 2 * reachable <= len(shard.replicas) and (leader is None or leader[0] not in self._links):
-            return (
-                f"cut off from the majority of shard {shard.id}: reaches {reachable} of {len(shard.replicas)} replicas"
-            )
+        if reason := self._check_links():
+            return reason
         if self._replica_has_leader() or now - self._seen_at < GRACE_TIMEOUTS * self._timeout_s:
             return None
-        return f"no contact with a leader of shard {shard.id}"
+        return f"no contact with a leader of shard {self._shard.id}"
+
+    def _check_links(self) -> str | None:
+        """Returns the reason if there is a link neither to the leader nor to a majority, and ends the grace period.
+
+        A node without a replica only guesses the leader. Its next guess must not make it ready without new evidence.
+        """
+        shard, leader = self._shard, self._proposer.leader()
+        reachable = sum(name == self._node or name in self._links for name in shard.replicas)
+        if 2 * reachable > len(shard.replicas) or (leader is not None and leader[0] in self._links):
+            return None
+        self._seen_at = NEVER
+        return f"cut off from the majority of shard {shard.id}: reaches {reachable} of {len(shard.replicas)} replicas"
 
     def _replica_has_leader(self) -> bool:
         group = self._proposer.group
