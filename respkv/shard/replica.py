@@ -38,6 +38,7 @@ from respkv.shard.snapshots import Snapshots
 from respkv.shard.upkeep import Upkeep
 from respkv.shard.validation import check_append
 from respkv.storage import Bitcask, Damaged
+from respkv.storage.formats import refuse_newer
 
 log = structlog.get_logger()
 
@@ -405,6 +406,7 @@ class Replica:
     def _install(self, index: int, term: int) -> None:
         """Replaces the state by the files received."""
         try:
+            refuse_newer(self._incoming_path)
             self.cleanup.stop()
             self.upkeep.stop()
             self._close_cask()

@@ -12,7 +12,7 @@ from respkv.finding import Finding
 from respkv.storage.batch import Batch
 from respkv.storage.bitcask import Bitcask
 from respkv.storage.check import check, last_index
-from respkv.storage.errors import Damaged, Failed, Locked, StorageError
+from respkv.storage.errors import Damaged, Failed, Locked, NewerFormat, StorageError
 from respkv.storage.record import Record, encode_puts
 from respkv.storage.snapshot import Snapshot, SnapshotFile
 from respkv.storage.syncing import SyncPoint
@@ -24,6 +24,7 @@ __all__ = [
     "Failed",
     "Finding",
     "Locked",
+    "NewerFormat",
     "Record",
     "Snapshot",
     "SnapshotFile",

@@ -20,6 +20,7 @@ from respkv.storage.chain import CHAIN_MIN
 from respkv.storage.columns import read_all
 from respkv.storage.datafile import DATA_SUFFIX, HINT_SUFFIX, DataFile, Name, list_directory
 from respkv.storage.errors import Damaged, Locked, UnknownGroup
+from respkv.storage.formats import refuse_newer
 from respkv.storage.frame import FILE_HEAD_BYTES, FileHead, frames
 from respkv.storage.keydir import NUMBER_SHIFT, Keydir, offset_of
 from respkv.storage.reading import Reader
@@ -38,9 +39,10 @@ def check(
     """Reads and verifies all files of the directory, which must not be open (`Locked`). Empty when all is well.
 
     `seen` is called with each data file that was read. The other arguments are those of `Bitcask`. Chains are not tried
-    if `groups` that were cleared are not among them.
+    if `groups` that were cleared are not among them. Raises `NewerFormat` for files that it cannot verify.
     """
     path = Path(path)
+    refuse_newer(path)
     lock_fd = _lock(path)
     try:
         findings = _judge_ends(path, _check(path, seen))

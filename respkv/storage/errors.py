@@ -22,6 +22,17 @@ class Damaged(StorageError):
         self.reason = reason
 
 
+class NewerFormat(StorageError):
+    """A file was written in a format that this version does not know. It is not corrupt, and nothing was changed."""
+
+    def __init__(self, file: Path, found: str, supported: str) -> None:
+        super().__init__(
+            f"{file} was written by a newer version of respkv (format {found}; this version reads up to {supported})."
+            " Nothing was changed: run the newer version"
+        )
+        self.file = file
+
+
 class Locked(StorageError):
     """Another `Bitcask`, of this process or of another one, has the directory open."""
 

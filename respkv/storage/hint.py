@@ -44,7 +44,7 @@ from respkv.storage.datafile import DataFile
 from respkv.storage.keydir import NUMBER_SHIFT, Keydir, split_keys
 from respkv.storage.slices import Steps, Task
 
-_MAGIC = b"RKVHINT1"
+MAGIC = b"RKVHINT1"
 _HEAD = Struct("<8sIIII6Q3Q")
 _COLUMN_CRC = Struct("<I")
 _SUMMED = Struct("<II6Q3Q")
@@ -200,7 +200,7 @@ class Hint:
         for column in columns:
             column_crc = crc32(column, column_crc)
         summed = self._summed(column_crc, seed)
-        disk.write(fd, _MAGIC + crc32(summed).to_bytes(4, "little") + summed, 0)
+        disk.write(fd, MAGIC + crc32(summed).to_bytes(4, "little") + summed, 0)
         offset = _HEAD.size
         for column in columns:
             data = memoryview(column).cast("B")
@@ -226,7 +226,7 @@ def read(path: Path, file: DataFile) -> Hint | None:
     rows, specials, blob_bytes = numbers[6:]
     view = memoryview(data)
     whole = (
-        magic == _MAGIC
+        magic == MAGIC
         and crc32(view[12 : _HEAD.size]) == head_crc
         and seed == file.seed
         and len(data) == _HEAD.size + 12 * rows + 16 * specials + blob_bytes

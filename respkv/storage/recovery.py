@@ -30,6 +30,7 @@ from respkv.storage import hint, record
 from respkv.storage.columns import read_all
 from respkv.storage.datafile import DATA_SUFFIX, HINT_SUFFIX, DataFile, Name, list_directory
 from respkv.storage.errors import Damaged
+from respkv.storage.formats import refuse_newer
 from respkv.storage.frame import (
     FILE_HEAD_BYTES,
     FRAME_HEAD_BYTES,
@@ -65,7 +66,8 @@ class Recovery:
         self._headless: list[Name] = []  # files behind the end of the log, whose heads never arrived
 
     def run(self) -> None:
-        """Raises `Damaged`; on any error every descriptor is closed again."""
+        """Raises `Damaged` or `NewerFormat`; on any error every descriptor is closed again."""
+        refuse_newer(self._path)
         try:
             listing = list_directory(self._path)
             for leftover in listing.leftovers:
@@ -82,6 +84,7 @@ class Recovery:
     def look(self) -> Iterator[int]:
         """The last index that `run` would find. The files are open meanwhile, to be read; `disk` must be one that
         changes nothing. Raises `Damaged` as `run`."""
+        refuse_newer(self._path)
         self._looking = True
         try:
             listing = list_directory(self._path)
