@@ -28,6 +28,7 @@ from respkv.cluster.peers import Peers
 from respkv.cluster.timeofday import TimeOfDay
 from respkv.cluster.topology import Topology
 from respkv.config import Config, ConfigError
+from respkv.config.example import FOUNDING_REFUSED, may_found
 from respkv.config.live import Live
 from respkv.descriptors import SparingDisk
 from respkv.disk import make_directory
@@ -38,7 +39,8 @@ from respkv.offload import Syncer, Worker
 from respkv.raft.identity import Identity
 from respkv.raft.journal import JournalInUse
 from respkv.raft.log import ShardLog
-from respkv.raft.messages import REPLICA_KIND_MAX
+from respkv.raft.messages import INTRODUCE, REPLICA_KIND_MAX
+from respkv.raft.receiving import LogDivergence
 from respkv.raft.segment import JournalDamaged
 from respkv.server.clients.connection import Connection
 from respkv.server.events.peer_messages import PUBLISH
@@ -50,12 +52,14 @@ from respkv.server.limits.places import Places
 from respkv.server.limits.users import SHARD, USERS_HAVE, USERS_TELL, SharedUsers
 from respkv.server.server import Server
 from respkv.shapes import BadMessage
-from respkv.shard import count
+from respkv.shard import count, manifest
+from respkv.shard.claims import State
 from respkv.shard.entry import FORMAT
 from respkv.shard.pace import Pace
 from respkv.shard.proposer import Proposer
 from respkv.shard.repair import StartError, open_journal
 from respkv.shard.replica import Replica
+from respkv.shard.vetting import Vetting
 from respkv.storage.errors import StorageError
 from respkv.system import platform
 from respkv.turn import Turn
@@ -65,6 +69,7 @@ log = structlog.get_logger()
 TICK_S = 0.025
 UPKEEP_S = 0.5
 STOP_S = 5.0
+JOIN_S = 4.0  # peers redial at least once a second
 EVERYSEC_S = 1.0
 SYNC_BYTES_AT_ONCE = 1 << 20  # what is longer is synced in the thread, however quick the disk
 TRIM_TURNS = 40  # of the upkeep, at the least, between two returns of free memory
@@ -84,6 +89,7 @@ class Node:
 
     def __init__(self, config: Config) -> None:
         self.begins_anew = False
+        manifest.refuse_newer_formats(config.dir)
         self.config = config = count.settled(config)
         self.live = Live(config)
         self.live.watch(lambda current: set_level(current.log_level))
@@ -112,8 +118,10 @@ class Node:
         config = self.config
         if not config.huge_pages:
             platform.disable_huge_pages()
+        found = manifest.inspect(config.dir, self.topology, config.node)
         self._open_journal()
         self._make_replicas()
+        self._vet_peers(found)
         self._make_server()
         self.server.shared_users.start()
         if config.metrics_port:
@@ -123,6 +131,7 @@ class Node:
         self._disk.on_use = functools.partial(self._loop.call_soon_threadsafe, self._share_descriptors)
         self._known = True
         await self.peers.start(config.bind_addresses, config.peer_port)
+        await self._join_or_refuse()
         _tame_collector()
         self._keep_running(self._tick())
         self._keep_running(self._keep_up())
@@ -179,6 +188,30 @@ class Node:
         self._places = Places(self.live, self.replicas.values())
         self.live.watch(self._choose_sync)
         self._keep_running(self._sync_every_second())
+
+    def _vet_peers(self, found: manifest.Manifest) -> None:
+        self._vetting = Vetting(
+            self.config.dir,
+            found,
+            self.topology,
+            self.config.node,
+            identity=self._identity,
+            groups={shard: replica.group for shard, replica in self.replicas.items()},
+            links=self.peers,
+            disk=self._disk,
+            may_found=may_found(self.config),
+        )
+        self.peers.gate = _FatalGate(self._vetting, self.fatal)
+
+    async def _join_or_refuse(self) -> None:
+        """Gives an empty node that must not found a cluster time to reach an existing one. Raises StartError."""
+        deadline = self._loop.time() + JOIN_S
+        while self._vetting.state is State.JOINING:
+            if self._loop.time() > deadline:
+                await self.peers.stop()
+                self._remove_pid()
+                raise StartError(FOUNDING_REFUSED)
+            await asyncio.sleep(TICK_S)
 
     def _make_server(self) -> None:
         config = self.config
@@ -318,7 +351,7 @@ class Node:
             if kind <= REPLICA_KIND_MAX:
                 replica = self.replicas.get(shard)
                 if replica is not None and not self._guess.is_open:
-                    replica.receive(peer, message)
+                    self._receive(replica, peer, message)
             elif kind in {USERS_TELL, USERS_HAVE}:
                 self.server.shared_users.receive(peer, message)
             elif kind == ANNOUNCE:
@@ -335,6 +368,14 @@ class Node:
             raise
         except Exception as error:  # noqa: BLE001
             self.fatal(error)
+
+    def _receive(self, replica: Replica, peer: str, message: Any) -> None:
+        if message[0] == INTRODUCE and not self._vetting.introduced(peer, message):
+            return
+        try:
+            replica.receive(peer, message)
+        except LogDivergence:
+            self._vetting.diverged(peer, replica.shard.id)
 
     def _correct_guess(self, fingerprint: str) -> None:
         """Another node of this cluster has the map of this fingerprint."""
@@ -395,6 +436,7 @@ class Node:
             self.server.outbox.tick()
             self.server.stats.sample()
             self.server.client_limits.look()
+            self._vetting.review()
             self.journal.release()
             for replica in self.replicas.values():
                 replica.start_upkeep()
@@ -405,7 +447,11 @@ class Node:
 
     def fatal(self, error: BaseException) -> None:
         """Stops the node at once: nothing more is acknowledged."""
-        log.critical("node_failed", error=f"{type(error).__name__}: {error}", exc_info=error)
+        if isinstance(error, manifest.WrongDirectory):
+            log.critical("node_cannot_start", error=str(error))
+            self._remove_pid()
+        else:
+            log.critical("node_failed", error=f"{type(error).__name__}: {error}", exc_info=error)
         os._exit(1)
 
     def _or_fatal(self, action: Callable[[str], None], what: str) -> None:
@@ -502,6 +548,24 @@ class Node:
         clients = self.server.clients.values()
         withdrawing = any(proposer.blocked for proposer in self.server.proposers)
         return self._is_wanted() or self._owes() or withdrawing or any(client.waiting for client in clients)
+
+
+class _FatalGate:
+    """Passes link events to `Vetting`, and stops the node on any error other than a malformed message."""
+
+    def __init__(self, vetting: Vetting, fatal: Callable[[BaseException], None]) -> None:
+        self.link_up = vetting.link_up
+        self.link_down = vetting.link_down
+        self._vetting = vetting
+        self._fatal = fatal
+
+    def heard(self, name: str, claim: Any) -> None:
+        try:
+            self._vetting.heard(name, claim)
+        except BadMessage:
+            raise
+        except Exception as error:  # noqa: BLE001
+            self._fatal(error)
 
 
 def _tame_collector() -> None:

@@ -28,7 +28,12 @@ def run(directory: Path) -> int:
     from respkv import storage
     from respkv.keyspace.system import LAYOUT
     from respkv.raft import journal as raft_journal
+    from respkv.shard import manifest
 
+    try:
+        manifest.refuse_newer_formats(directory)
+    except storage.NewerFormat as error:
+        raise ConfigError(str(directory), f"cannot be checked: {error}") from None
     size = max(1, sum(file.stat().st_size for shard in shards for file in shard.glob("*.data")))
     read: set[Path] = set()
     findings: list[Finding] = []

@@ -47,7 +47,7 @@ SEND_BUFFER_BYTES_MAX = 1 << 30  # two values of the largest size
 TURN_BUDGET = 1024
 
 HELLO = 250
-PING = 251  # with what the sender's wall clock shows, in ms of Unix time; earlier releases do not tell
+PING = 251  # with what the sender's wall clock shows, in ms of Unix time, and optionally its claim (`Peers.present`)
 LEAVING = 252  # the sender is about to stop: send it nothing more
 LEFT = 253  # the answer: that was all
 
@@ -58,6 +58,7 @@ class Link(asyncio.Protocol):
     def __init__(self, peers: Peers, dialed: str | None) -> None:
         self.name: str | None = None
         self.parting = False
+        self.is_blocked = False  # only pings are delivered
         self.out: list[Message] = []
         self.heard_at = peers.loop.time()
         self.created_ms = time.time_ns() // 1_000_000
@@ -181,6 +182,9 @@ class Link(asyncio.Protocol):
             self._peers.counts.received_pings += 1
             if len(message) > 1:
                 self._hear_time(message[1])
+            self._peers.pinged(self, message[2] if len(message) > 2 else None)
+        elif self.is_blocked:
+            return
         elif message[0] == LEAVING:
             self._peers.dismiss(self)
         elif message[0] == LEFT:

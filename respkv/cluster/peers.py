@@ -4,6 +4,8 @@ The node that comes first in the topology dials. Both ends prove that they know 
 first message names the sender, its cluster and the fingerprint of its topology. At most `HANDSHAKES_MAX` connections
 may be on the way to that; the oldest of more is closed.
 
+With a `Gate`, a new link is *blocked*: it carries only pings, and counts as connected once the gate unblocks it.
+
 Delivery is at most once and in order while a link lasts; a link that breaks loses what was under way, and
 `disconnected` says so. A node that stops in order asks the others first to send nothing more, and waits for what they
 had sent (`LEAVE_S` at the most), so that it can be answered.
@@ -15,7 +17,7 @@ import asyncio
 import contextlib
 import random
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import structlog
 
@@ -44,6 +46,17 @@ class Counts:
     def __init__(self) -> None:
         self.received = self.received_bytes = self.received_pings = 0
         self.sent = self.sent_bytes = self.sent_pings = 0
+
+
+class Gate(Protocol):
+    """Decides which links carry traffic, by calling `Peers.present`, `Peers.unblock` and `Peers.block`."""
+
+    def link_up(self, name: str) -> None: ...
+
+    def link_down(self, name: str) -> None: ...
+
+    def heard(self, name: str, claim: Any) -> None:
+        """Node `name` has sent a ping, with a claim or None. May raise BadMessage."""
 
 
 class Peers:
@@ -80,6 +93,8 @@ class Peers:
         self.hello = (node, topology.cluster_id, topology.fingerprint, agreement)
         self.deliver = deliver
         self.links: dict[str, Link] = {}
+        self.gate: Gate | None = None
+        self._blocked: dict[str, Link] = {}
         self.counts = Counts()
         self.heard_time = heard_time
         self._other_map = other_map
@@ -135,7 +150,7 @@ class Peers:
             task.cancel()
         for server in self._servers:
             server.close()
-        for link in (*self.links.values(), *self._greeting):
+        for link in (*self.links.values(), *self._blocked.values(), *self._greeting):
             link.abort()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
@@ -162,7 +177,35 @@ class Peers:
         for link in waiting:
             link.flush()
 
+    # -- called by the gate
+
+    def present(self, name: str, claim: bytes) -> None:
+        """Sends node `name` a ping with `claim`, ahead of whatever is sent to it later."""
+        link = self.links.get(name) or self._blocked[name]
+        link.send_now([(PING, wall_ms(), claim)])
+        self.counts.sent_pings += 1
+
+    def unblock(self, name: str) -> None:
+        link = self._blocked.pop(name, None)
+        if link is not None:
+            link.is_blocked = False
+            self.links[name] = link
+            log.info("peer_connected", peer=name)
+            self._connected(name)
+
+    def block(self, name: str) -> None:
+        link = self.links.pop(name, None)
+        if link is not None:
+            link.is_blocked = True
+            self._blocked[name] = link
+            log.info("peer_disconnected", peer=name)
+            self._disconnected(name)
+
     # -- called by links
+
+    def pinged(self, link: Link, claim: Any) -> None:
+        if self.gate is not None and link.name is not None:
+            self.gate.heard(link.name, claim)
 
     def admit(self, link: Link) -> None:
         """Counts a connection whose other end has not named itself; the oldest of too many goes."""
@@ -212,18 +255,26 @@ class Peers:
         if agreement != self.hello[3]:
             return f"node {name} has {agreement!r}, this one {self.hello[3]!r}: all must run the same version and agree"
         self._over(link)
-        old = self.links.pop(name, None)
+        old = self.links.get(name) or self._blocked.get(name)
         if old is not None:
             old.abort()
             old.name = None
-            self._disconnected(name)
-        link.name = name
-        self.links[name] = link
-        self._ping(name)
+            self._forget(name)
+        link.name, link.is_blocked = name, True
+        self._blocked[name] = link
         self._broken.pop(name, None)
-        log.info("peer_connected", peer=name)
-        self._connected(name)
+        if self.gate is None:
+            self._ping(link)
+            self.unblock(name)
+        else:
+            self.gate.link_up(name)
         return None
+
+    def _forget(self, name: str) -> None:
+        self.block(name)
+        del self._blocked[name]
+        if self.gate is not None:
+            self.gate.link_down(name)
 
     def dismiss(self, link: Link) -> None:
         """The other end is about to stop: it gets what was sent so far."""
@@ -240,10 +291,8 @@ class Peers:
         self._over(link)
         self.said_all(link)
         name = link.name
-        if name is not None and self.links.get(name) is link:
-            del self.links[name]
-            log.info("peer_disconnected", peer=name)
-            self._disconnected(name)
+        if name is not None and link in (self.links.get(name), self._blocked.get(name)):
+            self._forget(name)
 
     # -- tasks
 
@@ -251,7 +300,7 @@ class Peers:
         peer = self._topology.node(name)
         delay = 0.05
         while True:
-            if name not in self.links:
+            if name not in self.links and name not in self._blocked:
                 with contextlib.suppress(OSError, TimeoutError):
                     async with asyncio.timeout(HANDSHAKE_S):
                         context = self._tls.dials if self._tls is not None else None
@@ -270,9 +319,14 @@ class Peers:
         """Keeps idle links known to be alive, and breaks those on which nothing comes any more."""
         while True:
             await asyncio.sleep(DEAD_AFTER_S / 4)
-            for name, link in list(self.links.items()):
+            for link in (*self.links.values(), *self._blocked.values()):
                 link.check(self.loop.time())
-                self._ping(name)
+                self._ping(link)
 
-    def _ping(self, name: str) -> None:
-        self.counts.sent_pings += self.send(name, (PING, wall_ms()))
+    def _ping(self, link: Link) -> None:
+        if not link.parting:
+            if not link.out:
+                self._waiting.append(link)
+                self._dirty()
+            link.out.append((PING, wall_ms()))
+            self.counts.sent_pings += 1

@@ -22,9 +22,20 @@ from respkv.disk import Disk
 NAME = "identity"
 
 
-class _Content(msgspec.Struct):
+class Lives(msgspec.Struct):
+    """The content of the file."""
+
     life: str
     met: dict[str, str]
+
+    def peers_of(self, shard: int) -> set[str]:
+        """The nodes that were met as replicas of `shard`."""
+        return {key.partition("/")[2] for key in self.met if key.startswith(f"{shard}/")}
+
+
+def read(directory: Path) -> Lives | None:
+    """The file in the journal's `directory`; None if it is missing or corrupt."""
+    return checkedfile.read(directory / NAME, Lives)
 
 
 class Identity:
@@ -36,8 +47,8 @@ class Identity:
     def __init__(self, directory: Path | None = None, disk: Disk | None = None) -> None:
         self._file = None if directory is None else directory / NAME
         self._disk = disk or Disk()
-        found = None if self._file is None else checkedfile.read(self._file, _Content)
-        self._content = found or _Content(os.urandom(12).hex(), {})
+        found = None if directory is None else read(directory)
+        self._content = found or Lives(os.urandom(12).hex(), {})
         if found is None:
             self._write()
 

@@ -458,20 +458,26 @@ def _raise(error: BaseException) -> None:
     raise error
 
 
+def read_logs(directory: Path) -> tuple[dict[int, ShardLog], tuple[Path, int] | None]:
+    """The logs in a journal by shard, and file and offset of a torn tail. Changes nothing. Raises JournalDamaged."""
+    logs: dict[int, ShardLog] = {}
+    frames, torn = scan(directory)
+    for frame in frames:
+        for kind, shard, index, term, payload in frame.records():
+            try:
+                logs.setdefault(shard, ShardLog(shard, [], lambda _: None)).replay(kind, index, term, payload)
+            except ValueError as error:
+                raise JournalDamaged(frame.file, frame.offset, f"shard {shard}: {error}") from None
+    return logs, torn
+
+
 def check(directory: Path) -> tuple[list[Finding], dict[int, int]]:
     """Reads the journal of a stopped node without changing it: what is damaged or torn, and (shard to index) how far
     the data files must reach for the two to meet."""
     if not list_segments(directory):
         return [Finding(directory, 0, "damage", "the journal's segments are missing")], {}
-    logs: dict[int, ShardLog] = {}
     try:
-        frames, torn = scan(directory)
-        for frame in frames:
-            for kind, shard, index, term, payload in frame.records():
-                try:
-                    logs.setdefault(shard, ShardLog(shard, [], lambda _: None)).replay(kind, index, term, payload)
-                except ValueError as error:
-                    raise JournalDamaged(frame.file, frame.offset, f"shard {shard}: {error}") from None
+        logs, torn = read_logs(directory)
     except JournalDamaged as damage:
         return [Finding(damage.file, damage.offset, "damage", damage.detail)], {}
     findings = [

@@ -17,6 +17,7 @@ replicas whatever the number (`respkv.cluster.topology`).
 from __future__ import annotations
 
 import dataclasses
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -29,6 +30,7 @@ from respkv.config import Config, ConfigError
 from respkv.disk import Disk, is_no_room
 from respkv.raft import journal
 from respkv.raft.identity import was_here
+from respkv.storage.errors import NewerFormat
 
 log = structlog.get_logger()
 
@@ -39,6 +41,13 @@ RELEASED: Final = 3  # the default of version 0.1.0
 class _Content(msgspec.Struct, frozen=True):
     shards: int
     agreed: bool
+
+
+def refuse_newer(directory: Path) -> None:
+    """Raises NewerFormat for a count of 0, with which a newer version marks a directory that this one must not open."""
+    content = checkedfile.read(directory / NAME, _Content)
+    if content is not None and content.shards == 0:
+        raise NewerFormat(directory / NAME, "2 or later", "1")
 
 
 def settled(config: Config) -> Config:

@@ -1,0 +1,229 @@
+"""A node with the wrong data directory is refused and keeps its data, while the other nodes keep serving."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from respkv.config.example import EXAMPLE_SECRET
+from respkv.shard import manifest
+from tests.cluster import START_S, NodeProcess, TestCluster, running_cluster, wait_until
+from tests.released.version import single
+
+
+def save(directory: Path, target: Path) -> Path:
+    """Copies the data of a stopped node, as the documented backup does."""
+    target.mkdir(exist_ok=True)
+    for path in (directory / "journal", *directory.glob("shard*")):
+        (shutil.copytree if path.is_dir() else shutil.copy)(path, target / path.name)
+    return target
+
+
+def wipe(node: NodeProcess) -> None:
+    for path in (*node.directory.glob("journal"), *node.directory.glob("shard*")):
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+
+def give(node: NodeProcess, data: Path) -> None:
+    wipe(node)
+    save(data, node.directory)
+
+
+def refusal(node: NodeProcess) -> str:
+    """Starts a node that must exit with status 1, and returns what it logged."""
+    logged = len(node.log()) if node.log_file.exists() else 0
+    node.start()
+    assert node.process is not None
+    assert node.process.wait(START_S) == 1
+    said = node.log()[logged:]
+    assert "node_cannot_start" in said
+    assert "Traceback" not in said
+    return said
+
+
+def write(node: NodeProcess, key: str) -> None:
+    wait_until(lambda: node.call("SET", key, "value") == b"OK", f"{key} is written")
+
+
+def keys(node: NodeProcess) -> set[str]:
+    return {key.decode() for key in wait_until(lambda: node.call("KEYS", "*"), "the keys are read")}
+
+
+def wait_identified(cluster: TestCluster) -> None:
+    """All nodes have the same cluster id and have recorded each other's current run."""
+
+    def is_identified() -> bool:
+        stored = [manifest.read(node.directory) for node in cluster.nodes]
+        found = [each for each in stored if each and each.cluster]
+        is_recorded = all(list(each.confirmed.values()) == [max(each.runs)] * 2 for each in found)
+        return len(found) == 3 and len({each.cluster for each in found}) == 1 and is_recorded
+
+    wait_until(is_identified, "the nodes know each other")
+
+
+def forget_manifests(*directories: Path) -> None:
+    """Leaves directories as released versions wrote them."""
+    for directory in directories:
+        manifest.path_in(directory).unlink()
+
+
+@contextmanager
+def cluster_with(directory: Path, key: str) -> Iterator[TestCluster]:
+    with running_cluster(directory, shards=1) as cluster:
+        write(cluster["n1"], key)
+        cluster.wait_settled()
+        wait_identified(cluster)
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def foreign(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The directory of n3 of another cluster with the same node ids."""
+    with cluster_with(tmp_path_factory.mktemp("foreign"), "foreign") as cluster:
+        cluster.stop()
+    return cluster["n3"].directory
+
+
+def test_wrong_directories_are_refused_while_the_other_nodes_serve(tmp_path: Path, foreign: Path) -> None:
+    with cluster_with(tmp_path / "cluster", "first") as cluster:
+        n1, n2, n3 = cluster.nodes
+        assert n3.stop() == 0
+        stale = save(n3.directory, tmp_path / "stale")
+        assert n2.stop() == 0
+        of_n2 = save(n2.directory, tmp_path / "of-n2")
+        cluster.start()
+        wait_identified(cluster)
+        assert n3.stop() == 0
+        own = save(n3.directory, tmp_path / "own")
+        write(n1, "second")
+        (tmp_path / "look").mkdir()
+        with single(save(own, tmp_path / "look" / "data")) as alone:
+            assert keys(alone) == {"first"}
+            write(alone, "forked")
+            assert alone.stop() == 0
+
+        for wrong, cause in (
+            (stale, "is an old copy"),
+            (of_n2, "belongs to node n2, not to n3"),
+            (foreign, "different clusters"),
+            (tmp_path / "look" / "data", "was last run as a single node"),
+        ):
+            give(n3, wrong)
+            assert cause in refusal(n3)
+            assert "Its data is unchanged" in refusal(n3)
+            write(n2, "second")
+        with single(save(n3.directory, tmp_path / "kept")) as alone:
+            assert keys(alone) == {"first", "forked"}
+
+        give(n3, own)
+        cluster.start()
+        cluster.assert_replicas_equal()
+        assert keys(n3) == {"first", "second"}
+
+
+def test_directories_without_a_manifest_are_vetted_at_their_first_start(tmp_path: Path, foreign: Path) -> None:
+    with cluster_with(tmp_path / "cluster", "first") as cluster:
+        n1, n2, n3 = cluster.nodes
+        assert n3.stop() == 0
+        write(n1, "second")
+        cluster.stop()
+        forget_manifests(*(node.directory for node in cluster.nodes))
+        own, of_n2 = save(n3.directory, tmp_path / "own"), save(n2.directory, tmp_path / "of-n2")
+        other = save(foreign, tmp_path / "foreign")
+        forked = save(own, tmp_path / "forked")
+        with single(forked) as alone:
+            write(alone, "forked")
+            assert alone.stop() == 0
+        marked = save(forked, tmp_path / "marked")
+        forget_manifests(other, forked)
+        n1.start()
+        n2.start()
+        cluster.wait_ready()
+        for wrong, cause in (
+            (of_n2, "belongs to node n2"),
+            (other, "different history"),
+            (marked, "single node"),
+            (forked, "applied different entries"),
+        ):
+            give(n3, wrong)
+            assert cause in refusal(n3)
+        give(n3, own)
+        cluster.start()
+        wait_identified(cluster)
+        assert keys(n3) == {"first", "second"}
+
+
+@pytest.mark.parametrize("has_manifest", [True, False])
+def test_a_backup_is_restored_to_all_nodes_but_not_to_some(tmp_path: Path, has_manifest: bool) -> None:
+    with cluster_with(tmp_path / "cluster", "first") as cluster:
+        n1, n2, n3 = cluster.nodes
+        assert n1.stop() == 0
+        backup = save(n1.directory, tmp_path / "backup")
+        if not has_manifest:
+            forget_manifests(backup)
+        cluster.start()
+        write(n1, "lost")
+        cluster.stop()
+        later = save(n3.directory, tmp_path / "later")
+        for node in cluster.nodes:
+            give(node, backup)
+        n2.start()  # an interrupted attempt
+        wait_until(lambda: "directory_waiting" in n2.log(), "n2 waits for the others")
+        n2.kill()
+        cluster.start()
+        assert keys(n2) == {"first"}
+        write(n3, "after")
+        cluster.assert_replicas_equal()
+        wait_identified(cluster)
+        n3.kill()
+        for wrong in (backup, later):
+            give(n3, wrong)
+            refusal(n3)
+        wipe(n3)
+        cluster.start()
+        assert keys(n3) == {"first", "after"}
+
+
+def test_a_single_node_becomes_a_cluster_only_if_all_nodes_have_its_data(tmp_path: Path) -> None:
+    with single(tmp_path / "data") as alone:
+        write(alone, "first")
+        assert alone.stop() == 0
+    with running_cluster(tmp_path / "cluster", shards=1, start=False) as cluster:
+        n1, n2, n3 = cluster.nodes
+        give(n1, tmp_path / "data")
+        n2.start()
+        n3.start()
+        assert "was last run as a single node" in refusal(n1)
+        for node in (n2, n3):
+            wait_until(lambda node=node: "node_started" in node.log(), f"{node.name} runs")
+            assert node.running
+            assert "leader_elected" not in node.log()
+            node.kill()
+            give(node, n1.directory)
+        cluster.start()
+        cluster.assert_replicas_equal()
+        assert keys(n3) == {"first"}
+
+
+def test_the_example_secret_founds_no_public_cluster_but_an_existing_one_keeps_working(tmp_path: Path) -> None:
+    with running_cluster(tmp_path, shards=1, start=False, CLUSTER_SECRET=EXAMPLE_SECRET) as cluster:
+        n1, _, n3 = cluster.nodes
+        public = {"RESPKV_BIND": "127.0.0.1 -192.0.2.1"}  # an optional address that this machine does not have
+        n3.variables = public
+        assert "the example secret is public" in refusal(n3)
+        n3.variables = {}
+        cluster.start()
+        write(n1, "first")
+        cluster.stop()
+        wipe(n3)
+        for node in cluster.nodes:
+            node.variables = public
+        n1.start()
+        cluster["n2"].start()
+        cluster.wait_ready()
+        cluster.start()
+        assert keys(n3) == {"first"}
