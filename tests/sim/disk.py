@@ -22,6 +22,7 @@ from pathlib import Path
 from respkv.disk import Disk
 
 FOREVER = float("inf")
+Image = dict[str, bytes]  # the content of each file, by relative path
 
 
 class Died(BaseException):
@@ -173,6 +174,25 @@ class SimDisk(Disk):
             path.write_bytes(contents[id(file)])
             file.durable = bytearray(contents[id(file)])
             file.pending = []
+
+    def image(self) -> Image:
+        """A copy of all files. The process has ended before."""
+        return {
+            os.path.relpath(name, self.root): Path(name).read_bytes() for name in self._names if Path(name).exists()
+        }
+
+    def install(self, image: Image) -> None:
+        """Replaces all files by those of `image`, durably. The process has ended before."""
+        for child in self.root.iterdir():
+            shutil.rmtree(child) if child.is_dir() else child.unlink()
+        self._names, self._changes = {}, []
+        for name, content in image.items():
+            path = self.root / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(content)
+            file = self._names[str(path)] = _File()
+            file.durable = bytearray(content)
+        self._durable_names = dict(self._names)
 
     # -- names
 

@@ -8,6 +8,7 @@ from functools import partial
 
 from respkv.storage.chain import links
 from respkv.storage.keydir import NUMBER_SHIFT, SIZE_MASK, offset_of
+from tests.sim.mistakes import MISTAKES, correct
 from tests.sim.node import SimNode
 from tests.sim.world import World
 
@@ -175,6 +176,8 @@ def _die_at_a_step(world: World, rng: random.Random) -> None:
 def _start(world: World, rng: random.Random) -> None:
     down = [node for node in world.nodes.values() if not node.up]
     for node in rng.sample(down, rng.randint(0, len(down))):
+        if node.own_directory is not None and rng.random() < 0.7:  # or the mistake is made again
+            correct(node)
         if rng.random() < 0.1:
             node.dies_by_power = True
             node.disk.dies_in = rng.randint(1, 40)  # on the way up
@@ -249,4 +252,5 @@ _FAULTS: dict[str, Fault] = {
     "deaf follower": _deaf_follower,
     "lonely follower": _lonely_follower,
     "short reigns": _short_reigns,
+    **MISTAKES,
 }

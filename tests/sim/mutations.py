@@ -38,6 +38,7 @@ from respkv.shard import replica as replica_module
 from respkv.shard.applying import Applying
 from respkv.shard.batches import ClientBatch
 from respkv.shard.blocked import Blocked
+from respkv.shard.claims import Claim, State
 from respkv.shard.entry import Entry, Origin, decode_replies
 from respkv.shard.executor import Executor
 from respkv.shard.leadership import Leadership
@@ -51,13 +52,14 @@ from respkv.shard.runs import Ops
 from respkv.shard.shardtime import ShardTime
 from respkv.shard.transaction import Watched
 from respkv.shard.upkeep import Upkeep
+from respkv.shard.vetting import Vetting
 from respkv.shard.watches import Watches
 from respkv.storage import reading
 from respkv.storage.batch import CLEAR_FIELD, Patch
 from respkv.storage.bitcask import Bitcask
 from respkv.storage.cache import ReadCache
 from respkv.storage.recovery import Recovery
-from tests.sim.scenario import FAULTS, LONG_VALUES, Scenario
+from tests.sim.scenario import FAULTS, LONG_VALUES, MISTAKES, Scenario
 from tests.sim.simulation import Result, run
 
 SEEDS_MAX = 500
@@ -158,6 +160,8 @@ FOUND_BY: dict[str, int] = {
     "old_entries_by_stamps": 1,
     "old_entries_passed_over": 1,
     "served_by_two_leaders": 3,
+    "old_copies_accepted": 1,
+    "owner_ignored": 0,
     "tickets_not_given_again": 3,
 }
 
@@ -844,6 +848,21 @@ def served_by_two_leaders(replace: Callable[..., None]) -> None:
 @mutation("tickets are lost with their leader", **_WAITING)
 def tickets_not_given_again(replace: Callable[..., None]) -> None:
     replace(Blocked, "ask_again", lambda self: None)
+
+
+_MISTAKES: dict[str, Any] = {
+    **_SMALL, "mistakes": True, "steps": 30, "step_s": 1.0, "faults": _only(start=6.0, nothing=2.0) | MISTAKES,
+}  # fmt: skip
+
+
+@mutation("a directory is accepted although it lacks a run that a peer remembers", **_MISTAKES)
+def old_copies_accepted(replace: Any) -> None:
+    replace(Claim, "has_had", lambda self, run: run.directory == self.directory)
+
+
+@mutation("a node takes part with the directory of another node", **_MISTAKES)
+def owner_ignored(replace: Any) -> None:
+    replace(Vetting, "state", State.MEMBER)
 
 
 def find(name: str, seeds: Iterable[int]) -> tuple[int, Result | None]:

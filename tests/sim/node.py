@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from respkv.cluster.link import PING
 from respkv.cluster.timeofday import TimeOfDay, wall_ms
@@ -25,15 +25,18 @@ from respkv.raft.messages import REPLICA_KIND_MAX
 from respkv.server.events.peer_messages import PUBLISH
 from respkv.server.host.acks import ACKS_ASK
 from respkv.server.server import Server
+from respkv.shard import manifest
 from respkv.shard.pace import Pace
 from respkv.shard.proposer import Proposer
 from respkv.shard.repair import open_journal
 from respkv.shard.replica import Replica
+from respkv.shard.vetting import Vetting
 from respkv.storage import Bitcask
 from respkv.storage.errors import Damaged, Failed
 from respkv.turn import Turn
-from tests.sim.disk import Died, Injected, SimDisk
+from tests.sim.disk import Died, Image, Injected, SimDisk
 from tests.sim.seams import SortedNodes, Worker
+from tests.sim.watch import Broken
 
 if TYPE_CHECKING:
     from tests.sim.world import World
@@ -118,6 +121,20 @@ class SimPeers:
             self._node.turn.schedule()
         return True
 
+    def present(self, name: str, claim: bytes) -> None:
+        self._node.world.network.post(self._node.name, name, [(PING, wall_ms(), claim)])
+
+    def unblock(self, name: str) -> None:
+        node = self._node
+        if node.own_directory is not None:
+            raise Broken(f"{node.name} works with {name}, although it has the wrong directory")
+        if name not in self.links:
+            node.connected(name)
+
+    def block(self, name: str) -> None:
+        if name in self.links:
+            self._node.disconnected(name)
+
     def waiting_bytes(self, peer: str) -> int:
         return 0
 
@@ -147,6 +164,9 @@ class SimNode:
         self.replicas: dict[int, SimReplica] = {}
         self.casks: list[Bitcask] = []
         self.journal: Journal | None = None
+        self.vetting: Vetting | None = None  # only in scenarios with operator mistakes
+        self.own_directory: Image | None = None  # kept aside while the node has a wrong one
+        self.backup: tuple[str, int, Image] | None = None  # id of the directory, its last run, its files
 
     def clock(self) -> float:
         """CLOCK_BOOTTIME as this node has it."""
@@ -202,6 +222,7 @@ class SimNode:
         config = self.config()
         shards = world.topology.shards_of(self.name)
         self.peers = SimPeers(self)
+        found = self._inspect() if world.scenario.mistakes else None
         self.journal = open_journal(config, shards, self.disk)
         identity = Identity(config.dir / "journal", self.disk)
         self.journal.on_failure = self.fatal
@@ -218,6 +239,12 @@ class SimNode:
             replica.machine.scripts.limit_s = inf  # it would be measured in real time
             replica.group._SyncObj__otherNodes = SortedNodes(replica.group._SyncObj__otherNodes)
             self.replicas[shard.id] = replica
+        if found is not None:
+            groups = {shard: replica.group for shard, replica in self.replicas.items()}
+            self.vetting = Vetting(
+                config.dir, found, world.topology, self.name, identity=identity, groups=groups, links=self.peers,
+                disk=self.disk,
+            )  # fmt: skip
         self.proposers = [self._proposer(shard) for shard in world.topology.shards]
         self.server = Server(
             Live(config), world.topology, self.name, self.proposers, list(self.replicas.values()), self.journal,
@@ -227,6 +254,12 @@ class SimNode:
         self.turn.take(self.server, self.peers, self.journal, self._sync_at_once)  # type: ignore[arg-type]
         world.later(world.rng.random() * TICK_S, partial(self._tick, 0))
         world.later(world.rng.random() * UPKEEP_S, self._keep_up)
+
+    def _inspect(self) -> manifest.Manifest:
+        try:
+            return manifest.inspect(self.disk.root, self.world.topology, self.name)
+        except manifest.WrongDirectory as error:
+            self.fatal(error)
 
     def _proposer(self, shard: Any) -> Proposer:
         if shard.id in self.replicas:
@@ -292,9 +325,10 @@ class SimNode:
         """Something has told the machine what time it is."""
         self.wall_offset_s += stood_s
 
-    def fatal(self, error: BaseException) -> None:
-        """respkv stops the node: right if the disk failed, a bug otherwise."""
-        if not isinstance(error, Injected | Failed if self.disk.hurt else ()):
+    def fatal(self, error: BaseException) -> NoReturn:
+        """respkv stops the node: right if the disk failed or the directory is wrong, a bug otherwise."""
+        is_refusal = isinstance(error, manifest.WrongDirectory) and self.own_directory is not None
+        if not is_refusal and not isinstance(error, Injected | Failed if self.disk.hurt else ()):
             self.world.watch.node_failed(self, error)
         self.world.story.tell(self.name, "stops", str(error).replace(str(self.world.root), ""))
         raise Died
@@ -304,6 +338,10 @@ class SimNode:
         try:
             if kind == PING:
                 self.time_of_day.heard(peer, message[1])
+                if self.vetting is not None and len(message) > 2:
+                    self.vetting.heard(peer, message[2])
+            elif self.vetting is not None and peer not in self.peers.links:
+                return
             elif kind <= REPLICA_KIND_MAX:
                 if shard in self.replicas:
                     self.replicas[shard].receive(peer, message)
@@ -317,12 +355,25 @@ class SimNode:
             self.fatal(error)
 
     def link_up(self, peer: str) -> None:
+        if self.vetting is None:
+            self.connected(peer)
+        else:
+            self.vetting.link_up(peer)
+
+    def link_down(self, peer: str) -> None:
+        if self.vetting is None:
+            self.disconnected(peer)
+        else:
+            self.peers.block(peer)
+            self.vetting.link_down(peer)
+
+    def connected(self, peer: str) -> None:
         self.peers.links[peer] = None
         self.peers.send(peer, (PING, wall_ms()))
         for replica in self.replicas.values():
             replica.link_up(peer)
 
-    def link_down(self, peer: str) -> None:
+    def disconnected(self, peer: str) -> None:
         self.peers.links.pop(peer, None)
         self.peers.out.pop(peer, None)
         for replica in self.replicas.values():
@@ -344,6 +395,11 @@ class SimNode:
 
     def _keep_up(self) -> None:
         assert self.journal is not None
+        if self.vetting is not None:
+            try:
+                self.vetting.review()
+            except (OSError, manifest.WrongDirectory) as error:
+                self.fatal(error)
         self.journal.release()
         for replica in self.replicas.values():
             replica.start_upkeep()

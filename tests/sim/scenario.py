@@ -32,6 +32,8 @@ FAULTS = {
     "short reigns": 0.3,
 }
 
+# Operator mistakes (`tests.sim.mistakes`), in the scenarios that have them.
+MISTAKES = {"backup": 3.0, "stale restore": 4.0, "swap directories": 1.0, "copy directory": 2.0, "run alone": 2.0}
 
 LONG_VALUES: dict[str, Any] = {
     "mib": 100, "message_bytes": 100, "window_bytes": 800, "value_bytes": (1, 99, 100, 1500, 4000),
@@ -81,6 +83,7 @@ class Scenario:
     kinds: tuple[str, ...] = ("string", "string", "counter", "append", "group")
     ponder_s: float = 0.0  # how long clients may think between WATCH and EXEC
     inherits: bool = False  # the journals hold entries of version 0.1.0 that nobody has committed
+    mistakes: bool = False  # nodes vet each other, and an operator mixes up their directories
     leader_stays: bool = False  # nothing happens that could justify another leader
     steps: int = 24
     step_s: float = 0.5
@@ -149,7 +152,7 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Scenario:
     if not bias and seed % 8 in {4, 5, 7}:  # none of those that once found something
         scenario = replace(scenario, in_step=True)
     if not bias:
-        scenario = _with_more_kinds(scenario, seed)
+        scenario = _with_mistakes(_with_more_kinds(scenario, seed), seed)
     if bias:
         merged = dict(bias)
         if "faults" in bias:
@@ -165,6 +168,12 @@ def _with_more_kinds(scenario: Scenario, seed: int) -> Scenario:
         page_items = 4 if seed % 8 == 2 else Scenario.page_items
         scenario = replace(scenario, kinds=scenario.kinds + COLLECTIONS["kinds"], page_items=page_items)
     return scenario
+
+
+def _with_mistakes(scenario: Scenario, seed: int) -> Scenario:
+    if seed % 13 not in {9, 10} or "damage" in scenario.faults:
+        return scenario
+    return replace(scenario, mistakes=True, faults=scenario.faults | MISTAKES)
 
 
 def _calm(scenario: Scenario) -> Scenario:

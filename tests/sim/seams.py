@@ -39,6 +39,7 @@ from respkv.shard import executor as executor_module
 from respkv.shard import leading as leading_module
 from respkv.shard import long as shard_long_module
 from respkv.shard import machine as machine_module
+from respkv.shard import manifest as manifest_module
 from respkv.shard import placement as placement_module
 from respkv.shard import reads as reads_module
 from respkv.shard import repair as repair_module
@@ -301,6 +302,8 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         (memory_module, "os", SimOs()),
         (bitcask_module, "os", SimOs()),
         (identity_module, "os", SimOs()),
+        (manifest_module, "os", SimOs()),
+        (manifest_module, "location_of", lambda directory: directory.name),  # inodes differ from run to run
         (repair_module, "time", SimTime()),
     ]
     return seams

@@ -7,7 +7,7 @@ import traceback
 from dataclasses import dataclass
 from typing import Any
 
-from tests.sim import disk, guards, items, model, seams
+from tests.sim import disk, guards, items, mistakes, model, seams
 from tests.sim.clients import Client
 from tests.sim.faults import disturb
 from tests.sim.inherited import inherit
@@ -92,6 +92,8 @@ def _run(world: World) -> None:
 def _make_peace(world: World) -> None:
     """All faults end: every node runs, every link works; what clients have asked for must come to an end."""
     network = world.network
+    for node in world.nodes.values():
+        mistakes.correct(node)
     world.peace = True
     world.elected = lambda _node: None
     network.drop = network.duplicate = network.reorder = network.again = 0.0

@@ -203,8 +203,9 @@ class World:
                 self.at(self.now, None, partial(client.lost, node.life))
 
     def replicas_of(self, shard: int) -> list[SimReplica]:
-        """Those that are there now, standing still or not."""
-        return [node.replicas[shard] for node in self.nodes.values() if node.up and shard in node.replicas]
+        """Those that are there now, standing still or not. A misplaced directory is not a replica."""
+        nodes = [node for node in self.nodes.values() if node.up and node.own_directory is None]
+        return [node.replicas[shard] for node in nodes if shard in node.replicas]
 
     def up(self) -> list[SimNode]:
         return [node for node in self.nodes.values() if node.up]

@@ -1,0 +1,142 @@
+"""Operator mistakes as faults: a node is started with a data directory that is not its own current one.
+
+Such a node is *misplaced*. It must never exchange a Raft message with a peer, and no other node may stop because of it.
+Once it has been refused, or when the faults end, the operator puts the right directory back.
+"""
+
+from __future__ import annotations
+
+import random
+from functools import partial
+from typing import TYPE_CHECKING
+
+from respkv.cluster.topology import Topology
+from respkv.raft.journal import Journal
+from respkv.raft.log import NO_OP, ShardLog
+from respkv.shard import manifest
+from tests.sim.watch import Broken
+
+if TYPE_CHECKING:
+    from tests.sim.disk import Image
+    from tests.sim.node import SimNode
+    from tests.sim.world import World
+
+
+def _candidates(world: World, rng: random.Random) -> list[SimNode]:
+    """The running nodes that have data and their own directory, in random order."""
+    nodes = [
+        node
+        for node in world.up()
+        if node.own_directory is None and any(replica.group.log.durable > 1 for replica in node.replicas.values())
+    ]
+    rng.shuffle(nodes)
+    return nodes
+
+
+def _stopped_image(node: SimNode) -> Image:
+    node.kill()
+    return node.disk.image()
+
+
+def _misplace(node: SimNode, own: Image, wrong: Image) -> None:
+    node.own_directory = own
+    node.disk.install(wrong)
+    node.start()
+
+
+def backup(world: World, rng: random.Random) -> None:
+    """Not a mistake: the documented way to copy a node's files."""
+    for node in _candidates(world, rng)[:1]:
+        assert node.vetting is not None
+        stored = node.vetting.manifest
+        node.backup = (stored.directory, max(stored.runs), _stopped_image(node))
+        node.start()
+
+
+def stale_restore(world: World, rng: random.Random) -> None:
+    """One node gets its backup back, after all its peers have seen it run again."""
+    for node in _candidates(world, rng):
+        if node.backup is None:
+            continue
+        directory, number, image = node.backup
+        peers = [peer for peer in world.up() if peer is not node and peer.own_directory is None]
+        runs = [peer.vetting.manifest.seen.get(node.name) for peer in peers if peer.vetting]
+        if (
+            sum(bool(run and run.directory == directory and run.number > number) for run in runs)
+            == len(world.names) - 1
+        ):
+            _misplace(node, _stopped_image(node), image)
+            return
+
+
+def swap_directories(world: World, rng: random.Random) -> None:
+    nodes = _candidates(world, rng)
+    if len(nodes) >= 2:
+        first, second = _stopped_image(nodes[0]), _stopped_image(nodes[1])
+        _misplace(nodes[0], first, second)
+        _misplace(nodes[1], second, first)
+
+
+def copy_directory(world: World, rng: random.Random) -> None:
+    """One node's directory is copied over another's. With copies on all nodes it would be a restore."""
+    nodes = _candidates(world, rng)
+    if len(nodes) == len(world.names):
+        source = _stopped_image(nodes[0])
+        _misplace(nodes[1], _stopped_image(nodes[1]), source)
+        nodes[0].start()
+
+
+def run_alone(world: World, rng: random.Random) -> None:
+    """A node's directory is started without its configuration, and then with it."""
+    for node in _candidates(world, rng)[:1]:
+        own = _stopped_image(node)
+        alone = Topology.build([world.topology.node(node.name)], len(world.topology.shards), 1)
+        if rng.random() < 0.5:
+            _expect_refusal(node, alone)
+            node.start()
+            return
+        node.own_directory = own
+        world.act(node, partial(_fork_a_copy, node, alone))
+        node.start()
+
+
+def _expect_refusal(node: SimNode, alone: Topology) -> None:
+    stored = manifest.read(node.disk.root)
+    if stored is not None and stored.location == manifest.location_of(node.disk.root):
+        try:
+            manifest.inspect(node.disk.root, alone, node.name)
+        except manifest.WrongDirectory:
+            return
+        raise Broken(f"the directory of {node.name} may run alone")
+
+
+def _fork_a_copy(node: SimNode, alone: Topology) -> None:
+    """Leaves what a copy has after it ran as a single node: a detached manifest and a term of its own."""
+    root = node.disk.root
+    stored = manifest.read(root)
+    assert stored is not None
+    manifest.write(root, manifest.assigned(stored, alone, node.name), node.disk)
+    shards = [shard.id for shard in node.world.topology.shards_of(node.name)]
+    journal = Journal.open(root / "journal", shards, segment_bytes=node.world.journal_segment_bytes, disk=node.disk)
+    for log in journal.logs.values():
+        log.setCurrentTerm(log.term + 1, node.name)
+        ShardLog.add(log, NO_OP, log.last_index + 1, log.term)  # unwatched: it is not the cluster's entry
+    journal.close()
+
+
+def correct(node: SimNode) -> None:
+    """The operator stops a misplaced node and gives it its own directory back."""
+    if node.own_directory is not None:
+        if node.up:
+            node.kill()
+        node.disk.install(node.own_directory)
+        node.own_directory = None
+
+
+MISTAKES = {
+    "backup": backup,
+    "stale restore": stale_restore,
+    "swap directories": swap_directories,
+    "copy directory": copy_directory,
+    "run alone": run_alone,
+}
