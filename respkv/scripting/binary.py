@@ -18,6 +18,7 @@ _WORD: Final = (1 << 32) - 1
 _LONG: Final = (1 << 64) - 1
 _INTEGER_BYTES_MAX: Final = 32
 _ALIGN_MAX: Final = 8
+_FORMAT_BYTES_MAX: Final = 64 << 10  # a format is interpreted without interruption
 _ROUNDING_BIAS: Final = float(2**52 + 2**51)
 
 # --- bit: numbers of 32 bits, the results signed
@@ -80,6 +81,8 @@ _INTEGERS: Final = frozenset((b"b", b"B", b"h", b"H", b"l", b"L", b"T", b"i", b"
 
 def _fields(name: str, layout: bytes) -> Iterator[tuple[bytes, int, int, str]]:
     """What a format asks for: option, size, greatest alignment, byte order."""
+    if len(layout) > _FORMAT_BYTES_MAX:
+        raise LuaError(f"bad argument #1 to '{name}' (format is longer than {_FORMAT_BYTES_MAX} bytes)")
     align, order = 1, "<"
     for match in _OPTION.finditer(layout):
         option = match[1] or match[3]

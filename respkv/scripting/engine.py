@@ -4,14 +4,16 @@ A script ends by itself, with a reply or an error, or is ended: by its `Host`, o
 Then nothing that it has done may remain.
 
 How Python and Lua meet:
-- No exception of Python's may reach Lua but the one `_FAILED`: scripts would hold Python's objects.
-- lupa pushes values without protection. So nothing is pushed while less than `_RESERVE_BYTES` of the limit are left.
+- The only Python exception that reaches Lua is `_FAILED`; otherwise scripts could hold Python objects.
+- No allocation may fail while lupa converts values: see `respkv.scripting.memory`.
+- lupa ties a Lua object to the coroutine that passed it, and crashes if it is used or released after that coroutine
+  was collected. No argument may outlive its call, not even in a traceback.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import cache
 from hashlib import sha1
 from importlib.resources import files
@@ -25,6 +27,7 @@ from respkv.reply import Reply, RespError
 from respkv.scripting import Ended
 from respkv.scripting.binary import BIT, STRUCT, pack_number, unpack_number
 from respkv.scripting.header import FLAGS, require_name
+from respkv.scripting.memory import LIMIT_BYTES, SMALL_BYTES, Memory, OutOfMemory, string_bytes
 from respkv.scripting.values import (
     LuaError,
     error_of,
@@ -38,13 +41,11 @@ from respkv.scripting.values import (
 )
 from respkv.scripting.watchdog import Watchdog
 
-MEMORY_BYTES: Final = 256 << 20
-_RESERVE_BYTES: Final = 4 << 20
-_TICK: Final = 1_000  # instructions between two looks at the clock
-_LARGE_BYTES: Final = 64 << 10
 _ARGUMENTS_MAX: Final = 1_000  # of a call to Lua, whose stack has no room for 8,000; more come in tables
-_NO_MEMORY: Final = RespError("ERR not enough memory")
-_ENDED: Final = RespError("ERR the script was ended")
+_RESULTS_MAX: Final = 7_990  # of a call from Lua, for the same reason
+_SLICE_ITEMS: Final = 5_000  # read from a table at a time
+_EXCHANGE: Final = "local held return function(new) local old = held held = new return old end"
+"""Holds one value. Python gets a function from it on Lua's main thread, whichever coroutine has put it there."""
 log = structlog.get_logger()
 
 _LOG_LEVELS: Final = range(4)
@@ -113,18 +114,34 @@ def _watchdog() -> Watchdog:
     return Watchdog()
 
 
+def _release_frames(error: BaseException | None) -> None:
+    """Drops the tracebacks of `error` and its causes, whose frames hold the arguments of a call."""
+    while error is not None:
+        error = error.with_traceback(None).__context__
+
+
+def _no_memory() -> RespError:
+    return RespError("ERR not enough memory")
+
+
 def sha_of(body: bytes) -> bytes:
     """The name of a script: 40 lower-case digits."""
     return sha1(body, usedforsecurity=False).hexdigest().encode()
 
 
 class Engine:
-    """One Lua runtime. `now` is a clock in seconds."""
+    """One Lua runtime. `now` is a clock in seconds.
 
-    def __init__(self, now: Callable[[], float], memory_bytes: int = MEMORY_BYTES) -> None:
+    Attributes:
+        is_exhausted: a script ran out of memory, and what scripts have retained takes more than half of the limit.
+            The owner should replace the engine.
+    """
+
+    def __init__(self, now: Callable[[], float], memory_bytes: int = LIMIT_BYTES) -> None:
+        self.is_exhausted = False
         self._now = now
-        self._memory_bytes = memory_bytes
         self._host: Host
+        self._is_interruptible = False  # whether Lua runs a script, as opposed to the engine's own code
         self._protocol = 2
         self._why: tuple[bytes, bool, bool] = b"", False, False
         """Of the last error: its text, whether it is like Lua's own, and whether a command has answered with it."""
@@ -137,8 +154,10 @@ class Engine:
             register_eval=False,
             register_builtins=False,
             attribute_handlers=(_deny, _deny),
-            max_memory=memory_bytes,
+            max_memory=0,
         )
+        self._memory = Memory(self._lua, memory_bytes)
+        self._exchange = self._lua.execute(_EXCHANGE)
         self._watchdog = _watchdog()
         self._calls = self._load_prelude()
         self._run, self._place = self._calls[b"run"], self._calls[b"place"]
@@ -159,11 +178,13 @@ class Engine:
             b"version": REDIS_VERSION.encode(),
             b"version_number": major << 16 | minor << 8 | patch,
             b"tick": self._tick,
-            b"why": lambda: self._why,
-            b"bind": self._bind,
+            b"why": self._last_error,
+            b"exchange": self._exchange,
+            b"bind": guarded(self._bind),
+            b"limit_bytes": self._memory.limit_bytes,
             b"hand_on": guarded(self._hand_on),
-            b"pack_number": pack_number,
-            b"unpack_number": unpack_number,
+            b"pack_number": guarded(pack_number),
+            b"unpack_number": guarded(unpack_number),
             b"register": guarded(self._register),
             b"redis": library(redis),
             b"bit": library(BIT),
@@ -173,13 +194,18 @@ class Engine:
         names = ("prelude", "json", "msgpack", "patterns")
         sources = [(files(__package__) / f"{name}.lua").read_bytes() for name in names]
         start = self._lua.eval("function(source, ...) return assert(loadstring(source, '@prelude'))(...) end")
-        return start(sources[0], table_from(host), _FAILED, _TICK, *sources[1:])
+        return start(sources[0], table_from(host), _FAILED, *sources[1:])
 
     def compile(self, code: bytes) -> Any:
         """For `run`. Raises RespError."""
-        made = self._calls[b"compile"](code) if code[:1] != b"\x1b" else _BYTECODE
+        self._ended, self._is_interruptible = None, False
+        made = self._enter(len(code), self._calls[b"compile"], code) if code[:1] != b"\x1b" else _BYTECODE
+        if made is None or made == b"not enough memory":
+            self._recover(OutOfMemory())
+            made = b"not enough memory"
         if type(made) is bytes:
             raise error_of(b"ERR Error compiling script (new function): " + made)
+        self._memory.note_reference()
         return made
 
     def load(self, code: bytes, limit_s: float) -> dict[bytes, Function]:
@@ -187,10 +213,13 @@ class Engine:
         functions: dict[bytes, Function] = {}
         self._registered = functions
         self._begin(_Loading(self._now, self._now() + limit_s))
-        wrong = self._calls[b"load"](code)
+        wrong = self._enter(len(code), self._calls[b"load"], code)
         self._registered = None
-        if self._was_ended():
-            wrong = b"Error registering functions: ERR FUNCTION LOAD timeout"
+        ended = self._ended
+        if ended is not None:
+            self._recover(ended)
+            reason = b"not enough memory" if type(ended) is OutOfMemory else b"ERR FUNCTION LOAD timeout"
+            wrong = b"Error registering functions: " + reason
         if wrong is not None:
             raise error_of(b"ERR " + wrong)
         if not functions:
@@ -207,124 +236,175 @@ class Engine:
         if name.lower() in self._registered:
             raise RespError("ERR Function already exists in the library")
         text = description if type(description) is bytes else None
+        self._memory.note_reference()
         self._registered[name.lower()] = Function(name, function, text, frozenset(known))
 
     def run(self, function: Any, name: bytes, keys: Sequence[bytes], args: Sequence[bytes], host: Host) -> Reply:
         """Runs a script. An error of its own is the reply, with its `name`. Raises what `host` raises."""
-        size = sum(map(len, keys)) + sum(map(len, args))
-        needs_room = size > self._memory_bytes >> 3 or self._lua.get_memory_used() > self._memory_bytes >> 1
+        memory, size = self._memory, sum(map(len, keys)) + sum(map(len, args))
+        needs_room = size > memory.limit_bytes >> 3 or memory.used_bytes() > memory.limit_bytes >> 1
         if needs_room:
-            self._lua.gccollect()
-            self._lua.set_max_memory(self._memory_bytes + 3 * size)
+            memory.collect()
+            memory.allow_extra(3 * size)
         self._begin(host)
         self._watchdog.turns += 1
         try:
             if len(keys) + len(args) > _ARGUMENTS_MAX:
-                found = self._run(function, None, self._lua.table_from(keys), self._lua.table_from(args))
+                found = self._enter(size, self._run_with_tables, function, keys, args)
             else:
-                found = self._run(function, len(keys), *keys, *args)
-        except lua51.LuaError:  # memory ran out where no script's protection reaches
-            found = (None, b"no memory")
+                found = self._enter(size, self._run, function, len(keys), *keys, *args)
         finally:
             self._watchdog.turns += 1
-        ended = self._ended
-        if self._was_ended() or needs_room:
-            self._lua.gccollect()
-            self._lua.set_max_memory(self._memory_bytes)
-        if ended is not None:
-            raise ended.with_traceback(None)
-        return self._reply(found, name) if type(found) is tuple else reply_of(found, self._protocol)
+        try:
+            return self._outcome(found, name)
+        finally:
+            if needs_room:
+                self._recover(None)
+
+    def _run_with_tables(self, function: Any, keys: Sequence[bytes], args: Sequence[bytes]) -> Any:
+        return self._run(function, None, self._memory.table_from(keys), self._memory.table_from(args))
 
     def _begin(self, host: Host) -> None:
         self._host, self._ended, self._protocol = host, None, 2
+        self._is_interruptible = True
 
-    def _was_ended(self) -> bool:
-        """Whether the last script was; makes the runtime ready for the next one."""
-        if self._ended is None:
-            return False
-        self._calls[b"arm"]()
-        self._calls[b"forget"]()
-        return True
+    def _enter(self, size: int, function: Callable[..., Any], *args: Any) -> Any:
+        """Calls into the prelude with `size` bytes of arguments. The result is void if `_ended` is set afterwards."""
+        try:
+            self._memory.require(size)
+            found = function(*args)
+            self._memory.require(0)
+        except (OutOfMemory, lua51.LuaError):  # the prelude only fails for lack of memory, or when a script is ended
+            self._ended = self._ended or OutOfMemory()
+            return None
+        return found
+
+    def _recover(self, ended: BaseException | None) -> None:
+        """Prepares the runtime for the next script, after one that was `ended` or was allowed extra memory."""
+        memory = self._memory
+        self._ended, self._why = None, (b"", False, False)
+        self._is_interruptible = False
+        with memory.without_ceiling():
+            self._calls[b"reset"]()
+        memory.collect()
+        memory.allow_extra(0)
+        if type(ended) is OutOfMemory:
+            self.is_exhausted = not memory.fits(memory.limit_bytes // 2)
+
+    def _outcome(self, found: Any, name: bytes) -> Reply:
+        """The reply of a script for which the prelude's `run` has returned `found`. Raises what has ended it."""
+        ended = self._ended
+        if ended is None:
+            return self._reply(found, name) if type(found) is tuple else reply_of(found, self._protocol)
+        self._recover(ended)
+        if type(ended) is OutOfMemory:
+            return _no_memory()
+        raise ended
 
     def _reply(self, found: tuple[Any, ...], name: bytes) -> Reply:
         """`reply` in the prelude tells what comes."""
         kind = found[1]
-        if kind == b"no memory":
-            self._lua.gccollect()  # Lua 5.1 does not by itself when memory runs out
-            return _NO_MEMORY
         if kind == b"error":
             text, is_counted, source, line = found[2:]
             if source:
                 text += b" script: %b, on %b:%d." % (name, source, line)
             return error_of(text, is_counted=is_counted)
-        if kind == b"more":
-            table, count = found[2:]
-            found = tuple(self._items(table, count))
-        reply: Reply = reply_from(iter(found), self._protocol)
+        reply: Reply = reply_from(self._items(*found[2:]) if kind == b"more" else iter(found), self._protocol)
         return reply
 
-    def _items(self, table: Any, count: int) -> list[Any]:
-        """The first `count` of a table."""
-        found: list[Any] = []
-        for first in range(1, count + 1, 5000):
-            items = self._calls[b"slice"](table, first, min(first + 4999, count))
-            found += items if type(items) is tuple else (items,)
-        return found
+    def _items(self, table: Any, count: int) -> Iterator[Any]:
+        """The first `count` items of a table. The host may suspend or end the script between two slices."""
+        for first in range(1, count + 1, _SLICE_ITEMS):
+            items = self._calls[b"slice"](table, first, min(first + _SLICE_ITEMS - 1, count))
+            yield from items if type(items) is tuple else (items,)
+            if count > _RESULTS_MAX + _SLICE_ITEMS:
+                self._host.check()
 
     # --- called by Lua
 
-    def _tick(self) -> bytes | None:
-        """Now and then: why the script must end, if so."""
-        if self._ended is None:
+    def _tick(self) -> bool:
+        """Called periodically: whether the script must end."""
+        if self._ended is None and self._is_interruptible:
             self._watchdog.turns += 1
             try:
+                self._memory.require(0)
                 self._host.check()
             except BaseException as error:  # noqa: BLE001 - `run` raises it, once Lua is left
                 self._ended = error
             self._watchdog.turns += 1
-        return None if self._ended is None else error_text(_ENDED)
+        return self._ended is not None
+
+    def _last_error(self) -> tuple[bytes, bool, bool] | None:
+        """Why the last call raised `_FAILED`; None if the script must end."""
+        if self._ended is None:
+            try:
+                self._memory.require(len(self._why[0]))
+            except OutOfMemory:
+                self._ended = OutOfMemory()
+        return self._why if self._ended is None else None
 
     def _guarded(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """`function` as Lua may call it."""
-        used_bytes, full_bytes = self._lua.get_memory_used, self._memory_bytes - _RESERVE_BYTES
+        """`function` as Lua may call it: its result fits into Lua's memory, and it raises nothing but `_FAILED`."""
+        memory, used_bytes = self._memory, self._memory.used_bytes
 
         def call(*args: Any) -> Any:
             try:
-                if self._ended is not None or used_bytes() > full_bytes:
-                    self._require_room(0)
-                return function(*args)
-            except _Failed:
-                pass
-            except RespError as error:
-                self._why = error_text(error), False, type(error) is _CommandError
-            except LuaError as error:
-                self._why = self._place() + str(error).encode("utf-8", "surrogateescape"), True, False
-            except lua51.LuaError:
-                self._why = error_text(_NO_MEMORY), False, False
-            except BaseException as error:  # noqa: BLE001 - `run` raises it, once Lua is left
-                self._ended = error
-                self._why = error_text(_ENDED), False, False
+                if self._ended is None:
+                    if used_bytes() > memory.limit_bytes:
+                        memory.require(0)
+                    result = function(*args)
+                    kind = type(result)
+                    if kind is tuple or (kind is bytes and len(result) > SMALL_BYTES):
+                        self._require_room_for(result if kind is tuple else (result,))
+                    return result
+            except BaseException as error:  # noqa: BLE001 - kept for the script, or for `run`
+                self._note_failure(error)
+            args, result = (), None  # lupa keeps the traceback
             raise _FAILED.with_traceback(None)
 
         return call
 
-    def _require_room(self, more_bytes: int) -> None:
-        if self._ended is not None:
-            raise _ENDED
-        if self._lua.get_memory_used() + more_bytes > self._memory_bytes - _RESERVE_BYTES:
-            raise _NO_MEMORY
+    def _require_room_for(self, results: tuple[Any, ...]) -> None:
+        if len(results) > _RESULTS_MAX:
+            raise LuaError("stack overflow (too many results)")
+        self._memory.require(string_bytes(results))
 
-    def _bind(self, function: Any) -> Callable[..., Any]:
-        """A function of the prelude's, which returns whether it has succeeded and its values, or an error."""
+    def _note_failure(self, error: BaseException) -> None:
+        """Keeps the reason why a call has failed: for the script if it may handle it, otherwise for `run`."""
+        if isinstance(error, RespError):
+            self._why = error_text(error), False, type(error) is _CommandError
+        elif isinstance(error, LuaError):
+            self._why = self._place_of_call() + str(error).encode("utf-8", "surrogateescape"), True, False
+        elif isinstance(error, lua51.LuaError):
+            self._why = error_text(_no_memory()), False, False
+        elif not isinstance(error, _Failed):
+            self._ended = self._ended or error
+        _release_frames(error)
+
+    def _place_of_call(self) -> bytes:
+        try:
+            place: bytes = self._place()
+        except lua51.LuaError:  # the stack is full, or the script is being ended
+            return b""
+        return place
+
+    def _bind(self) -> Callable[..., Any]:
+        """Wraps the prelude's function in `_exchange`, which returns true and its values, or false and an error."""
+        function = self._exchange()
+        self._memory.note_reference()
 
         def call(*args: Any) -> Any:
             found = function(*args)
+            if self._ended is not None:
+                raise _Failed
+            self._memory.require(0)
             if found is True:
                 return None
             if found[0]:
                 return found[1:] if len(found) > 2 else found[1]
-            self._require_room(0)
-            raise LuaError(found[1].decode("utf-8", "surrogateescape"))
+            if found[1] is _FAILED:  # of a nested call, whose reason is kept
+                raise _Failed
+            raise LuaError(found[1].decode("utf-8", "surrogateescape") if type(found[1]) is bytes else "unknown error")
 
         return self._guarded(call)
 
@@ -343,7 +423,7 @@ class Engine:
     def _call(self, *args: Any) -> Any:
         reply = self._answer_to(args)
         kind = type(reply)
-        if kind is int or (kind is bytes and len(reply) < _LARGE_BYTES):
+        if kind is int or kind is bytes:
             return reply
         if kind is RespError:
             raise _CommandError(reply.text)
@@ -353,12 +433,14 @@ class Engine:
         try:
             return self._lua_value(self._answer_to(args))
         except RespError as error:
-            return self._lua.table_from({b"err": error_text(error)})
+            return self._memory.table_from({b"err": error_text(error)})
 
     def _lua_value(self, reply: Reply) -> Any:
-        if type(reply) is bytes:
-            self._require_room(len(reply))
-        return lua_value(self._lua, reply, self._protocol)
+        self._watchdog.turns += 1  # a large reply takes its time
+        try:
+            return lua_value(self._memory, reply, self._protocol)
+        finally:
+            self._watchdog.turns += 1
 
     def _acl_check_cmd(self, *args: Any) -> bool:
         return self._host.allows(words_of(args))

@@ -20,22 +20,26 @@ local known, known_count = {}, 0
 -- `loops` multiply by the length what Lua may do, and `options` by two.
 local function length_for(loops, options, pattern)
   local ways = STEPS / (1 + #pattern / 50) / 2 ^ options
-  if loops == 0 then return ways > 1 and 1 / 0 or 0 end
-  for i = 2, loops do ways = ways * i end
-  return ways ^ (1 / loops)
+  if ways <= 1 then return -1 end
+  if loops == 0 then return 1 / 0 end
+  -- A text of length n can be divided among the loops in at most (n + (loops + 1) / 2) ^ loops / loops! ways.
+  local length = ways ^ (1 / loops)
+  for i = 2, loops do length = length * i ^ (1 / loops) end
+  return length - (loops + 1) / 2
 end
 
+-- Lua's matching recurses for each item of a pattern, so a long one can overflow the C stack even on an empty text.
+local NEVER = {-1, -1}
+
 local function measure(pattern)
+  if #pattern > PATTERN_MAX then return NEVER end
   if known_count == KNOWN_MAX then known, known_count = {}, 0 end
-  local limits = {0, 0}
-  if #pattern <= PATTERN_MAX then
-    local items = gsub(gsub(gsub(pattern, "%%b..", "*"), "%%%d", "*"), "%%.", "x")
-    items = gsub(items, "%[%^?%]?[^%]]*%]", "x")
-    local _, loops = gsub(items, "[*+%-]", "")
-    local _, options = gsub(items, "%?", "")
-    local starts = byte(pattern) == 94 and 0 or 1
-    limits = {length_for(loops + starts, options, pattern), length_for(loops, options, pattern)}
-  end
+  local items = gsub(gsub(gsub(pattern, "%%b..", "*"), "%%%d", "*"), "%%.", "x")
+  items = gsub(items, "%[%^?%]?[^%]]*%]", "x")
+  local _, loops = gsub(items, "[*+%-]", "")
+  local _, options = gsub(items, "%?", "")
+  local starts = byte(pattern) == 94 and 0 or 1
+  local limits = {length_for(loops + starts, options, pattern), length_for(loops, options, pattern)}
   known[pattern], known_count = limits, known_count + 1
   return limits
 end
@@ -281,6 +285,7 @@ end
 
 return {
   find = function(s, p, first, plain)
+    if type(s) == "number" then s = tostring(s) end
     local is_long = type(s) == "string" and type(p) == "string" and #p > PATTERN_MAX
     if is_long and (plain or not find(p, "[%^$*+?.(%[%%%-]")) then return find_plain(s, p, first) end
     if plain or is_short(s, p) then return find(s, p, first, plain) end
@@ -289,10 +294,12 @@ return {
     return unpack(found)
   end,
   match = function(s, p, first)
+    if type(s) == "number" then s = tostring(s) end
     if is_short(s, p) then return match(s, p, first) end
     return captured(s, search(s, p, first))
   end,
   gmatch = function(s, p)
+    if type(s) == "number" then s = tostring(s) end
     if is_short(s, p) then return gmatch(s, p) end
     if byte(p) == 94 then p = "%" .. p end
     local try, next = at_place(s, p, known[p] or measure(p)), 1
@@ -308,6 +315,7 @@ return {
     end
   end,
   gsub = function(s, p, with, most)
+    if type(s) == "number" then s = tostring(s) end
     local kind = type(with)
     local is_possible = kind == "string" or kind == "number" or kind == "function" or kind == "table"
     if not is_possible or is_short(s, p) then return gsub(s, p, with, most) end

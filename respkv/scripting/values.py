@@ -101,7 +101,7 @@ def error_of(text: bytes, *, is_counted: bool = False) -> RespError:
 
 
 def lua_value(lua: Any, reply: Any, protocol: int) -> Any:
-    """A reply as scripts see it that have asked for RESP `protocol`. `lua` is the runtime."""
+    """A reply as scripts see it that have asked for RESP `protocol`. `lua.table_from` creates its tables."""
     kind = type(reply)
     if kind is bytes or kind is int:
         return reply
@@ -196,8 +196,9 @@ def reply_from(items: Iterator[Any], protocol: int) -> Any:
 
 
 _ONE_LINE: Final = bytes.maketrans(b"\r\n", b"  ")
+_TABLE_KEY_BYTES_MAX: Final = 1024
 
 
 def _hashable(key: Any) -> Any:
-    """A key of a map; what cannot be one is shown."""
-    return repr(key).encode() if type(key) in (list, dict, OrderedSet) else key
+    """A key of a map. A table becomes its `repr`, truncated because the quoting doubles with each nested key."""
+    return repr(key).encode()[:_TABLE_KEY_BYTES_MAX] if type(key) in (list, dict, OrderedSet) else key

@@ -1,7 +1,7 @@
 """Ends a process that hangs in a script.
 
-Lua asks now and then whether a script must end, but not while one of its own functions runs, such as `table.sort`.
-Those for patterns, which might take for ever, are replaced (`patterns.lua`). This is for what was overlooked.
+Lua polls whether a script must end, but not while one of its C functions runs. Those that can run for long are wrapped
+or replaced (`prelude.lua`, `patterns.lua`). The watchdog is the last resort for any that were overlooked.
 """
 
 from __future__ import annotations

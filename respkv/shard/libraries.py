@@ -1,6 +1,7 @@
 """Libraries of functions on one shard. The code of each is a record; the leader has in memory what that is compiled to.
 
-A library keeps its local variables between calls as long as its shard has the same leader.
+A library keeps its local variables between calls as long as its shard has the same leader, unless such variables
+exhaust Lua's memory.
 """
 
 from __future__ import annotations
@@ -64,6 +65,8 @@ class Libraries:
 
     @property
     def by_name(self) -> dict[bytes, Library]:
+        if self._engine is not None and self._engine.is_exhausted:  # by local variables, which are reset
+            self._engine, self._by_name, self._compiled = None, None, {}
         if self._by_name is None:
             keys = self._db.system_keys(library_key(b""))
             libraries = [self._compile(self._db.system_value(key) or b"") for key in sorted(keys)]
@@ -73,8 +76,7 @@ class Libraries:
     @property
     def functions(self) -> dict[bytes, Function]:
         """Of all libraries, by lower-case name."""
-        if self._by_name is None:
-            _ = self.by_name
+        _ = self.by_name
         return self._functions
 
     @property

@@ -147,11 +147,17 @@ class Scripts:
             self._engine = Engine(time.perf_counter)
         return self._engine
 
+    def _discard_exhausted_engine(self) -> None:
+        """Frees what earlier scripts have retained. Stored scripts are compiled again when they are needed."""
+        if self._engine is not None and self._engine.is_exhausted:
+            self._engine = self._texts = None
+
     # --- texts
 
     def compile(self, body: bytes) -> bytes:
         """The name of a script that can be run. Raises RespError."""
         sha = sha1(body, usedforsecurity=False).hexdigest().encode()
+        self._discard_exhausted_engine()
         text = self._known().get(sha) or Text(TEXT_BYTES + len(body))
         if text.function is None:
             text.compile(body, self.engine)
@@ -182,6 +188,7 @@ class Scripts:
     def find(self, sha: bytes) -> bytes:
         """The name of a script that is known by it. Raises RespError (NOSCRIPT)."""
         sha = sha.lower()
+        self._discard_exhausted_engine()
         text = self._known().get(sha)
         if text is None:
             raise errors.no_script()

@@ -359,7 +359,7 @@ from respkv.scripting import watchdog
 watchdog.HANG_S = watchdog.LOOK_EVERY_S = 0.2
 from respkv.scripting.engine import Engine
 engine = Engine(lambda: 0.0)
-slow = engine.compile(b"local t = {} for i = 1, 4e6 do t[i] = i * 7919 % 1000003 end table.sort(t)")
+slow = engine._lua.eval("function() coroutine.wrap(function() while true do end end)() end")  # has no hook
 engine.run(slow, b"slow", (), (), SimpleNamespace(check=lambda: None))
 """
     assert subprocess.run([sys.executable, "-c", program], cwd=ROOT, timeout=60, check=False).returncode == EXIT_STATUS
