@@ -1,16 +1,23 @@
-"""Compares the keys of two servers."""
+"""Compares the keys of two servers.
+
+Only what a master replicates is compared: not the encoding of a value, and of a stream's consumer groups neither the
+read counter, nor delivery times and counts, nor consumers without pending entries.
+"""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 import hiredis
 
-from respkv.client import parse_info
-from respkv.keyspace import rdb
-from respkv.keyspace.values import SET
+from respkv.client import ClientError, parse_info
+from respkv.keyspace import hyperloglog, rdb
+from respkv.keyspace.collections.streams import GROUP, PENDING, Pending
+from respkv.keyspace.values import SET, STREAM, STRING
 from respkv.transfer.copying import Seen
 from respkv.transfer.large import ask_both, is_same_value
 from respkv.transfer.pipeline import Pipeline, checked
@@ -46,18 +53,21 @@ def differences(sources: Sequence[Pipeline], target: Pipeline, seen: Seen) -> It
     counts, done = [databases(source) for source in sources], 0
     total = sum(sum(each.values()) for each in counts)
     for database in sorted(databases(target).keys() | {number for each in counts for number in each}):
-        for server in (*sources, target):
-            server.call("SELECT", str(database))
-        for source in sources:
+        target.call("SELECT", str(database))
+        holding = [source for source, count in zip(sources, counts, strict=True) if database in count]
+        for source in holding:  # the others may not even have this database
+            source.call("SELECT", str(database))
             for names in keys_of(source):
                 for part, large in _parts(source, names):
-                    for name, reason in _different(source, target, part, large=large):
+                    # A key may expire between the two reads, so a difference counts only if it is seen twice.
+                    suspects = [name for name, _ in _different(source, target, part, large=large)]
+                    for name, reason in _different(source, target, suspects, large=large):
                         yield database, name, reason
                     done += len(part)
                     seen(done, total)
         for names in keys_of(target):
             missing = names
-            for source in sources:
+            for source in holding:
                 missing = [name for name, is_there in _exist(source, missing) if not is_there]
             for name, is_there in _exist(target, missing):
                 if is_there:
@@ -67,7 +77,7 @@ def differences(sources: Sequence[Pipeline], target: Pipeline, seen: Seen) -> It
 def _exist(server: Pipeline, names: list[bytes]) -> Iterator[tuple[bytes, bool]]:
     """Each name, and whether the server has it. A master of a cluster has none of another's."""
     for name, reply in zip(names, server.ask([("EXISTS", name) for name in names]), strict=True):
-        is_elsewhere = isinstance(reply, hiredis.ReplyError) and str(reply).startswith("MOVED ")
+        is_elsewhere = isinstance(reply, hiredis.ReplyError) and str(reply).startswith(("MOVED ", "ASK "))
         yield name, not is_elsewhere and bool(checked(reply))
 
 
@@ -104,14 +114,45 @@ def _different(source: Pipeline, target: Pipeline, names: list[bytes], *, large:
             yield name, "another expiry"
 
 
-def _is_same_dump(_: bytes, theirs: bytes, ours: bytes) -> bool:
-    return theirs == ours or bool(_content(theirs) == _content(ours))
+def _is_same_dump(name: bytes, theirs: bytes, ours: bytes) -> bool:
+    now_ms = int(time.time() * 1000)
+    try:
+        return theirs == ours or bool(_content(theirs, now_ms) == _content(ours, now_ms))
+    except (rdb.BadFormat, rdb.BadChecksum):
+        raise ClientError(f"cannot compare key {name!r}: its value is of an unsupported type") from None
 
 
-def _content(payload: bytes) -> Any:
-    """What two servers that write it in different ways have in common."""
-    value = rdb.load(payload, _VALUE_BYTES_MAX)
-    content = value.content
-    if isinstance(content, list) and value.type == SET:
+def _content(payload: bytes, now_ms: int) -> Any:
+    """The part of a DUMP payload that is equal on two servers with the same data."""
+    kind, content, expiries = rdb.load(payload, _VALUE_BYTES_MAX)
+    if kind == SET:
         content = sorted(content)
-    return value.type, content, value.expiries
+    elif kind == STREAM:
+        content = _stream_content(content)
+    elif kind == STRING:
+        content = _string_content(content)
+    elif expiries:  # DUMP may include fields that have expired but were not yet deleted
+        content = {field: value for field, value in content.items() if expiries.get(field, now_ms) >= now_ms}
+        expiries = {field: at_ms for field, at_ms in expiries.items() if field in content}
+    return kind, content, expiries
+
+
+def _string_content(value: bytes) -> Any:
+    """A HyperLogLog is reduced to its registers, as its encoding and cached count depend on the server."""
+    is_sparse = value.startswith(b"HYLL\1") and len(value) > hyperloglog.HEADER_BYTES
+    if is_sparse or (value.startswith(b"HYLL\0") and len(value) == hyperloglog.DENSE_BYTES):
+        with suppress(hyperloglog.Corrupted):
+            return [hyperloglog.registers_of(value)]
+    return value
+
+
+def _stream_content(content: Any) -> Any:
+    """The last ID, the entries, and for each group its last delivered ID and the owners of its pending entries."""
+    (last_id, *_), entries, rows = content
+    groups = {row[0]: (key[1:], row[1]) for key, row in rows if key[:1] == GROUP}  # numbered in any order
+    pending = {
+        (groups[int.from_bytes(key[1:5], "big")], key[5:]): Pending(key[5:], *row).owner
+        for key, row in rows
+        if key[:1] == PENDING
+    }
+    return last_id, entries, set(groups.values()), pending

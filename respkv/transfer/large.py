@@ -22,7 +22,7 @@ _LENGTHS: Final = {
     b"zset": "ZCARD",
     b"stream": "XLEN",
 }
-_GROUP: Final = (b"name", b"consumers", b"pending", b"last-delivered-id")
+_GROUP: Final = (b"name", b"pending", b"last-delivered-id")
 
 Command = Sequence[Any]
 
