@@ -11,14 +11,13 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
 from pathlib import Path
 from threading import Event
 from typing import IO, BinaryIO, Final
 
 from respkv.cli.status import address_of, human_bytes
 from respkv.cli.words import counted, progress
-from respkv.client import Address, ClientError
+from respkv.client import Address, Client, ClientError
 from respkv.config import ConfigError
 from respkv.disk import naming
 from respkv.transfer.backup import write_backup
@@ -26,13 +25,15 @@ from respkv.transfer.comparing import differences
 from respkv.transfer.copying import copy_file
 from respkv.transfer.files import FileError
 from respkv.transfer.following import Following
-from respkv.transfer.pipeline import Pipeline, ReadingPipeline
-from respkv.transfer.replication import Replication
-from respkv.transfer.target import nodes_of
+from respkv.transfer.pipeline import ReadingPipeline
+from respkv.transfer.replication import START_AGAIN, Replication
+from respkv.transfer.source import RIGHTS, check_masters, cluster_masters, is_cluster, is_transient, slot_owners
+from respkv.transfer.target import TargetError, nodes_of
 
 _NICE: Final = 5  # a backup can wait while nodes on the same machine cannot
 _IDLE_S: Final = 0.02
 _TOLD_EVERY_S: Final = 5.0
+_COPY_TIMEOUT_S: Final = 60.0
 _DIFFERENCES_SHOWN: Final = 100
 
 
@@ -46,6 +47,7 @@ def is_address(source: str) -> bool:
 def run_import(source: str, url: str, *, replaces: bool, once: bool) -> int:
     if not source and sys.stdin.isatty():
         raise ConfigError("SOURCE", "is missing, and the input is a terminal")
+    _clean_up_when_ended()
     try:
         target = nodes_of(address_of(url))
         if is_address(source):
@@ -55,6 +57,9 @@ def run_import(source: str, url: str, *, replaces: bool, once: bool) -> int:
         print(f"{counted(count, 'key')} copied")
     except (ClientError, FileError) as error:
         return _failed(error)
+    except (KeyboardInterrupt, SystemExit):
+        print(f"respkv: the import was interrupted and is incomplete; {START_AGAIN}", file=sys.stderr)
+        raise
     return 0
 
 
@@ -80,32 +85,60 @@ def _failed(error: Exception) -> int:
     return 1
 
 
-def _masters(address: Address) -> list[Address]:
-    """Of a Redis Cluster all, else the server itself."""
-    with Pipeline(address) as server:
-        if "cluster_enabled:1" not in server.text("INFO", "cluster"):
-            return [address]
-        slots = server.call("CLUSTER", "SLOTS")
-        found = {(host.decode() or address.host, port) for _, _, (host, port, *_), *_ in slots}
-    return [replace(address, host=host, port=port) for host, port in sorted(found)]
-
-
 def _import_server(source: str, target: Sequence[Address], *, replaces: bool, once: bool) -> int:
-    """As a replica of it."""
-    count, replications = 0, []
-    with ExitStack() as closing:
-        for address in _masters(address_of(source)):
-            with progress(f"waiting for {address}"):
-                replications.append(replication := Replication(address))
+    """Imports a running server, or all masters of a Redis Cluster, as their replica."""
+    address = address_of(source)
+    with _explaining_rights(address), ExitStack() as closing:
+        masters = cluster_masters(address) if is_cluster(address) else {}
+        addresses = list(masters.values()) or [address]
+        follows = not once or len(addresses) > 1  # keys may move between masters while their snapshots are taken
+        if follows:
+            with Client(address) as client:
+                client.call("INFO", "replication")  # without this right, fail now rather than after the copy
+        following = closing.enter_context(Following(target, master_count=len(addresses)))
+        count, replications = 0, []
+        for each in addresses:
+            with progress(f"waiting for {each}"):
+                replications.append(replication := Replication(each))
             closing.callback(replication.close)
-            with replication.snapshot, progress(f"copying {address}") as seen:
-                count += copy_file(replication.snapshot, target, seen, replaces=replaces)
-        print(f"{counted(count, 'key')} copied", flush=True)
-        if not once:
-            print("following; Ctrl-C ends it, once nobody writes to the old server any more", flush=True)
+            following.add_master(replication)
+            admit = following.admit if follows else lambda _item: True
+            with replication.snapshot, progress(f"copying {each}") as seen:
+                count += copy_file(replication.snapshot, target, seen, replaces=replaces, admit=admit)
+        with _reporting_stale_keys(following):
+            if once:
+                if follows:
+                    _finish(following, replications, masters)
+                print(f"{counted(count, 'key')} copied")
+                return 0
             with _ctrl_c() as is_over:
-                _follow(replications, target, is_over)
+                print(f"{counted(count, 'key')} copied", flush=True)
+                print("following; Ctrl-C ends it, once nobody writes to the old server any more", flush=True)
+                _follow(following, replications, masters, is_over)
+                _finish(following, replications, masters)
+        print(f"{_followed(following)}; now let clients use the new server", flush=True)
     return 0
+
+
+@contextmanager
+def _explaining_rights(source: Address) -> Iterator[None]:
+    try:
+        yield
+    except ClientError as error:
+        if error.code != "NOPERM" or isinstance(error, TargetError):
+            raise
+        raise ClientError(f"{error}; the user at {source} needs the ACL rules {RIGHTS}") from None
+
+
+@contextmanager
+def _reporting_stale_keys(following: Following) -> Iterator[None]:
+    try:
+        yield
+    except ClientError as error:
+        if not following.stale_count:
+            raise
+        stale = f"{counted(following.stale_count, 'key')} could not be copied again and may be wrong or missing"
+        raise type(error)(f"{stale}: {error}", error.code) from None
 
 
 @contextmanager
@@ -124,30 +157,56 @@ def _ctrl_c() -> Iterator[Event]:
         signal.signal(signal.SIGINT, before)
 
 
-def _follow(replications: list[Replication], target: Sequence[Address], is_over: Event) -> None:
-    """Copies what is written, until `is_over` and all is copied that was written by then."""
-    told_at = 0.0
-    ends: list[int] = []  # where the old servers were when it was over
-    with Following(replications, target) as following:
-        while True:
-            if is_over.is_set() and not ends:
-                ends = [replication.written() for replication in replications]
-            if following.advance():
-                continue
-            if ends and all(each.given >= end for each, end in zip(replications, ends, strict=True)):
-                break
-            if time.monotonic() - told_at >= _TOLD_EVERY_S:
-                told_at = time.monotonic()
-                print(f"{counted(following.count, 'write')} followed, {_missing(replications)}", flush=True)
+def _follow(following: Following, replications: list[Replication], masters: dict[str, Address], is_over: Event) -> None:
+    """Applies writes and reports progress until `is_over` is set."""
+    report_at = 0.0
+    while not is_over.is_set():
+        is_busy = following.advance()
+        if time.monotonic() >= report_at:
+            report_at = time.monotonic() + _TOLD_EVERY_S
+            print(f"{_followed(following)}, {_missing(following, replications, masters)}", flush=True)
+        if not is_busy:
             time.sleep(_IDLE_S)
-        print(f"{counted(following.count, 'write')} followed; now let clients use the new server", flush=True)
 
 
-def _missing(replications: list[Replication]) -> str:
+def _finish(following: Following, replications: list[Replication], masters: dict[str, Address]) -> None:
+    """Applies all that the source has written by now."""
+    _catch_up(following, replications)
+    if len(replications) > 1:
+        # A key that one master deleted before its final offset may have arrived at another after that one's.
+        following.replays = False
+        _catch_up(following, replications)
+    check_masters(masters)
+
+
+def _catch_up(following: Following, replications: list[Replication]) -> None:
+    ends = [replication.written() for replication in replications]
+    copied_at = time.monotonic()
+    while following.stale_count or any(each.given < end for each, end in zip(replications, ends, strict=True)):
+        if not following.advance():
+            time.sleep(_IDLE_S)
+        if not following.copy_error:
+            copied_at = time.monotonic()
+        elif time.monotonic() - copied_at > _COPY_TIMEOUT_S:
+            raise ClientError(f"{following.copy_error}; {START_AGAIN}")
+
+
+def _followed(following: Following) -> str:
+    copied = f" ({counted(following.copy_count, 'key')} copied again)" if following.copy_count else ""
+    return f"{counted(following.write_count, 'write')} followed{copied}"
+
+
+def _missing(following: Following, replications: list[Replication], masters: dict[str, Address]) -> str:
+    """Describes how far the target is behind. Raises ClientError if the source has a master that is not followed."""
     try:
+        check_masters(masters)
         missing = sum(max(0, each.written() - each.given) for each in replications)
     except ClientError as error:
+        if not is_transient(error):
+            raise
         return str(error)
+    if following.stale_count:
+        return f"{counted(following.stale_count, 'key')} missing: {following.copy_error}"
     return f"{human_bytes(missing)} missing" if missing else "nothing is missing"
 
 
@@ -200,7 +259,9 @@ def run_compare(source: str, url: str) -> int:
     count = 0
     try:
         with ExitStack() as closing:
-            old = [closing.enter_context(ReadingPipeline(address)) for address in _masters(address_of(source))]
+            address = address_of(source)
+            masters = slot_owners(address) if is_cluster(address) else [address]
+            old = [closing.enter_context(ReadingPipeline(master)) for master in masters]
             new = closing.enter_context(ReadingPipeline(address_of(url)))
             with progress("comparing") as seen:
                 for database, name, reason in differences(old, new, seen):

@@ -7,12 +7,14 @@ from mmap import ACCESS_READ, mmap
 from typing import IO, Final, NamedTuple
 
 from respkv.client import Address
-from respkv.transfer.files import FileError, Key, Place, check, read
+from respkv.transfer.files import FileError, Key, Library, Place, check, read
 from respkv.transfer.pieces import restoring
 from respkv.transfer.target import Lost, Target
 
 Seen = Callable[[int, int], None]
 """Hears how much of the whole is done."""
+Admit = Callable[[Key | Library], bool]
+"""Decides whether an item is restored. It may be asked twice about the same item."""
 _SEEN_EVERY: Final = 1000
 
 
@@ -23,9 +25,11 @@ class _Done(NamedTuple):
     keys: int = 0
 
 
-def copy_file(file: IO[bytes], nodes: Sequence[Address], seen: Seen, *, replaces: bool) -> int:
-    """Into the cluster of these nodes; returns how many keys it has. `replaces`: keys that are there already. Raises
-    FileError and ClientError."""
+def copy_file(
+    file: IO[bytes], nodes: Sequence[Address], seen: Seen, *, replaces: bool, admit: Admit = lambda _item: True
+) -> int:
+    """Copies the file into the cluster of these nodes and returns the number of keys in it. `replaces` overwrites
+    existing keys. Raises FileError and ClientError."""
     if not file.seek(0, 2):
         raise FileError("the file is empty")
     with mmap(file.fileno(), 0, access=ACCESS_READ) as data, Target[_Done](nodes) as target:
@@ -34,23 +38,24 @@ def copy_file(file: IO[bytes], nodes: Sequence[Address], seen: Seen, *, replaces
         done = _Done()
         while True:
             try:
-                return _copy(data, done, target, seen, replaces=replaces)
+                return _copy(data, done, target, seen, admit, replaces=replaces)
             except Lost:
                 done = target.reconnect()[0]
-                replaces = True  # what was under way
+                replaces = True  # the commands in flight may have been executed
 
 
-def _copy(data: mmap, done: _Done, target: Target[_Done], seen: Seen, *, replaces: bool) -> int:
+def _copy(data: mmap, done: _Done, target: Target[_Done], seen: Seen, admit: Admit, *, replaces: bool) -> int:
     size, count = len(data), done.keys
     for item in read(data, done.place):
         done = _Done(item.place, count)
         if isinstance(item, Key):
-            for command in restoring(item.name, item.expire_ms, item.payload, replaces=replaces):
-                target.add(item.place.database, command, done)
+            if admit(item):
+                for command in restoring(item.name, item.expire_ms, item.payload, replaces=replaces):
+                    target.add(item.place.database, command, done)
             count += 1
             if count % _SEEN_EVERY == 0:
                 seen(size // 10 + item.place.at * 9 // 10, size)
-        else:
+        elif admit(item):
             target.add(0, ("FUNCTION", "RESTORE", item.payload, "REPLACE" if replaces else "APPEND"), done)
     target.flush()
     seen(size, size)

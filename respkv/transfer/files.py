@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterator
-from mmap import mmap
-from typing import Final, NamedTuple, Protocol
+from contextlib import suppress
+from mmap import ACCESS_READ, mmap
+from typing import IO, Final, NamedTuple, Protocol
 
 from respkv.keyspace import rdb
 from respkv.keyspace.rdb.strings import Reader, encode_length, encode_string
@@ -114,6 +115,18 @@ def read(data: bytes | mmap, first: Place = Place()) -> Iterator[Key | Library]:
     except rdb.BadFormat:
         where = f" (behind key {name.decode(errors='replace')!r})" if name else ""
         raise FileError(f"cannot read what stands at byte {source.at}{where}") from None
+
+
+def stream_database(snapshot: IO[bytes]) -> int:
+    """The database in which the replication stream continues after this snapshot. A replica passes on its master's
+    stream unchanged, so that stream does not begin with SELECT."""
+    with suppress(rdb.BadFormat, ValueError), mmap(snapshot.fileno(), 0, access=ACCESS_READ) as data:
+        source = Reader(data, HEAD_BYTES, len(data), version=version_of(data), room_bytes=_ANY_SIZE)
+        while source.take(1)[0] == _AUX:
+            name, value = source.string(), source.string()
+            if name == b"repl-stream-db":
+                return max(0, int(value))
+    return 0  # if the file is corrupt, `check` reports it
 
 
 def _skip(opcode: int, source: Reader) -> None:

@@ -5,13 +5,16 @@ What names a whole large collection holds up writes to its shard, and is not ans
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from respkv.keyspace import rdb
 from respkv.keyspace.values import HASH, LIST, SET, SORTED_SET, STREAM, STRING
+from respkv.transfer.files import FileError
 
 _LARGE_BYTES: Final = 256 << 10
+_COPY_MS_MAX: Final = 3_600_000
 _WORDS: Final = 1000
 _VALUE_BYTES_MAX: Final = 1 << 62
 _ADDING: Final = {LIST: "RPUSH", SET: "SADD", HASH: "HSET", SORTED_SET: "ZADD"}
@@ -25,8 +28,13 @@ def restoring(name: bytes, expire_ms: int, payload: bytes, *, replaces: bool) ->
     if len(payload) < _LARGE_BYTES:
         yield "RESTORE", name, expire_ms, payload, "ABSTTL", *options
         return
-    first, rest = _divided(name, rdb.load(payload, _VALUE_BYTES_MAX))
-    yield "RESTORE", name, 0, first, *options
+    try:
+        first, rest = _divided(name, rdb.load(payload, _VALUE_BYTES_MAX))
+    except (rdb.BadFormat, rdb.BadChecksum):
+        raise FileError(f"cannot read the value of key {name!r}: it is corrupt or of an unsupported type") from None
+    # The key must not expire while it is incomplete, nor stay for ever if the copy is interrupted.
+    provisional_ms = expire_ms and max(expire_ms, int(time.time() * 1000) + _COPY_MS_MAX)
+    yield "RESTORE", name, provisional_ms, first, "ABSTTL", *options
     yield from rest
     if expire_ms:
         yield "PEXPIREAT", name, expire_ms

@@ -1,7 +1,7 @@
-"""The part of a replica: an RDB file of another server, and every write that follows it.
+"""Acts as a replica of a Redis server: receives its RDB snapshot and then its replication stream.
 
-What comes is kept in two files until it is used, so that the other server never has to wait: it would drop the link.
-After a broken link it is asked to go on where it stopped.
+Both are buffered in temporary files, because a master drops a replica that reads too slowly. After a broken link the
+stream is resumed by a partial resynchronization.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ import hiredis
 
 from respkv.client import READ_BYTES, Address, Client, ClientError, parse_info
 from respkv.disk import naming
+from respkv.transfer.files import stream_database
+from respkv.transfer.rewriting import for_client
 
 TIMEOUT_S: Final = 60.0
 _ACK_EVERY_S: Final = 1.0
@@ -25,21 +27,19 @@ _RETRY_S: Final = 1.0
 _MARK_BYTES: Final = 40
 _VERSION: Final = "9.1.0"  # of the Valkey whose files are understood
 _KEPT_BYTES: Final = 64 << 20  # of writes that were used, before their file is emptied
-_NO_WRITES: Final = frozenset((b"PING", b"REPLCONF", b"MULTI", b"EXEC", b"PUBLISH", b"SPUBLISH"))
-"""What else a replica gets. A transaction's writes are given one by one: they may be on several shards."""
 
-_AGAIN: Final = "begin again with an empty target"
+START_AGAIN: Final = "begin again with an empty target"
 _KEPT_TOO_LITTLE: Final = (
-    f"the link broke, and the old server has not kept all that it wrote since (repl-backlog-size); {_AGAIN}"
+    f"the link broke, and the old server has not kept all that it wrote since (repl-backlog-size); {START_AGAIN}"
 )
 _RESTARTED: Final = (
-    f"the old server was restarted, and cannot tell what it wrote since; {_AGAIN}, "
-    "or use the target if the old server has lost data: all that had come is there"
+    f"the old server was restarted, and cannot tell what it wrote since; {START_AGAIN}, "
+    "or use the target if the old server has lost data: it has the writes that were received"
 )
 
 
 class Write(NamedTuple):
-    """A command that has changed something. `end`: where the server was behind it, as `given` counts."""
+    """A command that changed data, as a client would send it. `end` is the replication offset after it."""
 
     database: int
     command: list[bytes]
@@ -91,14 +91,14 @@ class _Link(Client):
 
     def begin(self, replication: bytes, offset: int) -> bytes:
         """Asks for what follows `offset`; the first line of the answer. Raises ClientError."""
-        self.call("PING")
         self.call("REPLCONF", "capa", "eof", "capa", "psync2")
         with suppress(ClientError):  # Redis does not ask for it
             self.call("REPLCONF", "version", _VERSION)
         self.send("PSYNC", replication, b"%d" % offset)
         answer = self.line()
         if answer[:1] != b"+":
-            raise ClientError(answer[1:].decode(errors="replace"))
+            text = answer[1:].decode(errors="replace")
+            raise ClientError(text, text.partition(" ")[0])
         return answer
 
     def send(self, *command: Any) -> None:
@@ -121,14 +121,17 @@ class Replication:
         self.failure = ""  # why nothing more will come
         self._link = _Link(address)
         _, replication, offset = self._link.begin(b"?", -1).split()
-        self._replication, self._offset = replication, int(offset)
-        self.given = self._offset  # up to where `writes` has given what the server wrote
+        self.id, self._offset = replication, int(offset)
+        self.given = self._offset  # the offset up to which `writes` has yielded the stream
         self.snapshot: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - it lasts as long as this
         try:
             with naming(tempfile.gettempdir()):
                 self._receive_snapshot()
         except ClientError as error:
-            raise ClientError(f"{address} has not sent all of its data: {error}; {_AGAIN}") from None
+            raise ClientError(f"{address} has not sent all of its data: {error}; {START_AGAIN}") from None
+        self._database = stream_database(self.snapshot)
+        self._reader = hiredis.Reader()
+        self._taken = 0  # bytes of the stream's file that the reader has
         self._stream: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115
         self._changing = threading.Lock()  # of the stream, and how much has come
         self._received = 0
@@ -200,13 +203,13 @@ class Replication:
             wait_s = _RETRY_S
             try:
                 self._link = _Link(self.address)
-                answer, *words = self._link.begin(self._replication, self._end() + 1).split()
+                answer, *words = self._link.begin(self.id, self._end() + 1).split()
             except ClientError:
                 continue
             if answer == b"+CONTINUE":
-                self._replication = words[0] if words else self._replication  # a new one after a restart
+                self.id = words[0] if words else self.id  # a new one after a restart
             else:
-                self._fail(_KEPT_TOO_LITTLE if words[0] == self._replication else _RESTARTED)
+                self._fail(_KEPT_TOO_LITTLE if words[0] == self.id else _RESTARTED)
             return
 
     def written(self) -> int:
@@ -214,32 +217,34 @@ class Replication:
         with Client(self.address) as client:
             return int(parse_info(client.text("INFO", "replication"))["master_repl_offset"])
 
-    def writes(self) -> Iterator[Write | None]:
-        """What the other server has changed, in order; None whenever all that has come was given. Raises ClientError
-        when no more will come."""
-        reader, taken, database, end = hiredis.Reader(), 0, 0, self._offset
+    def writes(self) -> Iterator[Write]:
+        """Yields the writes that were received and not yet yielded. Raises ClientError, before it yields any, if the
+        stream has ended for good."""
+        failure, start = self.failure, self.given
         while True:
-            while (command := reader.gets()) is not False:
-                end += len(hiredis.pack_command(tuple(command)))  # it comes as we would write it
-                name = command[0].upper()
-                if name == b"SELECT":
-                    database = int(command[1])
-                elif name not in _NO_WRITES:
-                    yield Write(database, command, end)
-            if taken == self._received:
-                if self.failure:
-                    raise ClientError(self.failure)
-                self.given = self._offset + taken
-                yield None
-            with self._changing:
-                if taken == self._received >= _KEPT_BYTES:
-                    self._stream.seek(0)
-                    self._stream.truncate()
-                    self._offset += taken
-                    self._received = taken = 0
-                data = os.pread(self._stream.fileno(), min(READ_BYTES, self._received - taken), taken)
-            taken += len(data)
-            reader.feed(data)
+            while (command := self._reader.gets()) is not False:
+                self.given += len(hiredis.pack_command(tuple(command)))  # a master encodes it in the same way
+                if command[0].upper() == b"SELECT":
+                    self._database = int(command[1])
+                elif write := for_client(command):
+                    yield Write(self._database, write, self.given)
+            if not (data := self._take()):
+                break
+            self._reader.feed(data)
+        if failure and self.given == start:
+            raise ClientError(failure)
+
+    def _take(self) -> bytes:
+        """The next bytes of the stream's file, which is emptied from time to time."""
+        with self._changing:
+            if self._taken == self._received >= _KEPT_BYTES:
+                self._stream.seek(0)
+                self._stream.truncate()
+                self._offset += self._taken
+                self._received = self._taken = 0
+            data = os.pread(self._stream.fileno(), min(READ_BYTES, self._received - self._taken), self._taken)
+        self._taken += len(data)
+        return data
 
     def close(self) -> None:
         self._has_ended = True

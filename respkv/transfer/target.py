@@ -1,7 +1,7 @@
 """The cluster that data is copied into.
 
-It may lose a node meanwhile: `Lost` is raised, and `reconnect` finds another one, or the same when it is back. What was
-under way may have been done or not; each command is given with something that tells its user how to make sure.
+If it loses a node, `Lost` is raised and `reconnect` finds another one, or the same one after its restart. The commands
+in flight may or may not have been executed, so each command carries a tag that tells the caller what to repair.
 """
 
 from __future__ import annotations
@@ -29,8 +29,12 @@ _TRIES: Final = 5  # of the same command
 T = TypeVar("T")
 
 
-class Lost(ClientError):
-    """Nobody knows whether the last commands were done."""
+class TargetError(ClientError):
+    """An error of the target, as opposed to one of the source."""
+
+
+class Lost(TargetError):
+    """The outcome of the commands in flight is unknown."""
 
 
 def nodes_of(address: Address) -> list[Address]:
@@ -66,18 +70,20 @@ class Target(Generic[T]):
                 break
             except ClientError as error:
                 if time.monotonic() > until or error.code not in ("", *PASSING):
-                    raise
+                    raise TargetError(str(error), error.code) from None
                 time.sleep(_RETRY_S)
         self._database = 0
         self._unsent: list[bytes] = []
         self._unsent_bytes = 0
-        self._unanswered: deque[tuple[bytes, T]] = deque()
+        self._unanswered: deque[tuple[bytes, T, bool]] = deque()
+        self._rejected: list[T] = []
 
-    def add(self, database: int, command: Sequence[Any], part_of: T) -> None:
-        """Sends it with others, at the latest when `flush` is called. Raises ClientError if one of them fails."""
+    def add(self, database: int, command: Sequence[Any], part_of: T, *, may_fail: bool = False) -> None:
+        """Sends the command in a batch, at the latest when `flush` is called. An error reply raises ClientError, from
+        this or a later call; with `may_fail` it is reported by `take_rejected` instead."""
         if database != self._database:
             self._select(database, part_of)
-        self._add(command, part_of)
+        self._add(command, part_of, may_fail=may_fail)
         if self._unsent_bytes >= _BATCH_BYTES or len(self._unsent) >= _BATCH_COMMANDS:
             self._send()
 
@@ -89,11 +95,11 @@ class Target(Generic[T]):
             self._databases.add(database)
         self._database = database
 
-    def _add(self, command: Sequence[Any], part_of: T) -> None:
+    def _add(self, command: Sequence[Any], part_of: T, *, may_fail: bool = False) -> None:
         packed = hiredis.pack_command(tuple(command))
         self._unsent.append(packed)
         self._unsent_bytes += len(packed)
-        self._unanswered.append((packed, part_of))
+        self._unanswered.append((packed, part_of, may_fail))
 
     def _send(self) -> None:
         """Sends what waits; returns when all before it is answered."""
@@ -110,6 +116,19 @@ class Target(Generic[T]):
         self._send()
         self._receive(len(self._unanswered))
 
+    def take_rejected(self) -> list[T]:
+        """What the commands belong to that were allowed to fail and have failed since the last call."""
+        rejected, self._rejected = self._rejected, []
+        return rejected
+
+    def now_ms(self) -> int:
+        """The target's Unix time. Call it only after `flush`."""
+        try:
+            seconds, microseconds = self._link.call("TIME")
+        except ClientError as error:
+            raise (Lost if error.code in ("", *PASSING) else TargetError)(str(error), error.code) from None
+        return int(seconds) * 1000 + int(microseconds) // 1000
+
     def _receive(self, count: int) -> None:
         try:
             replies = self._link.replies(count)
@@ -117,9 +136,12 @@ class Target(Generic[T]):
             raise Lost(str(error)) from None
         for reply in replies:
             if isinstance(reply, hiredis.ReplyError):
+                packed, part_of, may_fail = self._unanswered[0]
                 code = str(reply).split(" ", 1)[0]
-                words = [word[:60].decode(errors="replace") for word in self._unanswered[0][0].split(b"\r\n")[2:6:2]]
-                raise (Lost if code in PASSING else ClientError)(f"{reply} ({' '.join(words)})", code)
+                if code in PASSING or not may_fail:
+                    words = [word[:60].decode(errors="replace") for word in packed.split(b"\r\n", 6)[2:6:2]]
+                    raise (Lost if code in PASSING else TargetError)(f"{reply} ({' '.join(words)})", code)
+                self._rejected.append(part_of)
             self._unanswered.popleft()
             self._tries_left = _TRIES
 
@@ -129,7 +151,7 @@ class Target(Generic[T]):
         self._tries_left -= 1
         if not self._tries_left:
             raise  # noqa: PLE0704
-        doubtful = [part_of for _, part_of in self._unanswered]
+        doubtful = [part_of for _, part_of, _ in self._unanswered]
         self._link.close()
         time.sleep(_RETRY_S)
         self._connect()

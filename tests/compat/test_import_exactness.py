@@ -1,0 +1,231 @@
+"""`respkv import` from a running server is exact, or it fails with a clear error."""
+
+from __future__ import annotations
+
+import re
+import signal
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import respkv
+from respkv.cluster.slots import slot_of
+from respkv.transfer.source import RIGHTS
+from tests.cluster import ROOT, wait_until
+from tests.compat.import_sources import WAIT_S, Connection, Sources, begin_migration, compare, end_migration
+
+HOUR_MS = 3_600_000
+SLOT = slot_of(b"{a}")  # the second of two masters owns it
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[respkv.Server]:
+    with respkv.Server() as server:
+        yield server
+
+
+@pytest.fixture
+def target(server: respkv.Server) -> Iterator[Connection]:
+    with Connection(server.port) as connection:
+        connection.checked([("FLUSHALL",), ("FUNCTION", "FLUSH")])
+        yield connection
+
+
+@pytest.fixture
+def sources(tmp_path: Path) -> Iterator[Sources]:
+    with Sources(tmp_path) as sources:
+        yield sources
+
+
+def atomically(server: Connection, *commands: str) -> None:
+    server.checked([("MULTI",), *(command.split() for command in commands), ("EXEC",)])
+
+
+def renew_while_paused(source: Connection, *, key: str = "session") -> None:
+    """Gives the key a deadline, renews it in time, and returns when the first deadline has passed."""
+    atomically(source, f"SET {key} alice PX 200", f"PEXPIRE {key} {HOUR_MS}")
+    time.sleep(0.3)
+
+
+def documented_user(server: Connection) -> str:
+    """Creates the user that the manual describes and returns its URL."""
+    found = re.search(r"^ACL SETUSER importer on >secret (.*)$", (ROOT / "docs/moving.md").read_text(), re.MULTILINE)
+    assert found is not None
+    assert found[1] == RIGHTS
+    server("ACL", "SETUSER", "importer", "on", ">secret", *found[1].split())
+    return f"redis://importer:secret@{server.url}"
+
+
+# --- expiry ---
+
+
+def test_keys_and_fields_that_are_renewed_while_the_import_lags_arrive(sources: Sources, target: Connection) -> None:
+    source = sources.server(program="redis-8")
+    importer = sources.importer(documented_user(source), target.url).following()
+    with importer.paused():
+        atomically(
+            source,
+            *("HSET cart owner alice", "PEXPIRE cart 200", "HSET cart items 1", "RENAME cart order", "PERSIST order"),
+            *("HSETEX hash PX 200 FIELDS 1 count 1", "HINCRBY hash count 1", f"HPEXPIRE hash {HOUR_MS} FIELDS 1 count"),
+            *("SADD brief a", "PEXPIRE brief 200", "SUNIONSTORE union brief"),
+        )
+        renew_while_paused(source)
+    importer.finish()
+    assert sorted(target("KEYS", "*")) == [b"hash", b"order", b"session", b"union"]
+    assert target("HMGET", "order", "owner", "items") == [b"alice", b"1"]
+    assert target("HGET", "hash", "count") == b"2"
+    for command in ("PEXPIRETIME session", "PEXPIRETIME order", "HPEXPIRETIME hash FIELDS 1 count"):
+        assert target(*command.split()) == source(*command.split())
+
+
+def test_keys_that_are_renewed_during_the_copy_arrive(sources: Sources, target: Connection) -> None:
+    source = sources.server("--rdb-key-save-delay", 30_000)
+    keys = [f"session {number}" for number in range(50)]
+    source.checked([("SET", key, "alice") for key in keys])
+    importer = sources.importer(source.url, target.url)
+
+    def renew(ttl_ms: int) -> None:
+        source.checked([("PEXPIRE", key, ttl_ms) for key in keys])
+
+    while "following" not in importer.output and importer.process.poll() is None:
+        source.checked([("SET", key, "alice", "NX") for key in keys])  # in case this process was stalled
+        renew(1000)
+        time.sleep(0.1)
+    source.checked([("SET", key, "alice", "NX") for key in keys])
+    renew(HOUR_MS)
+    importer.finish()
+    assert target("EXISTS", *keys) == source("EXISTS", *keys) == 50
+
+
+def test_a_write_that_is_delayed_at_the_target_is_repaired(sources: Sources, target: Connection) -> None:
+    source = sources.server()
+    importer = sources.importer(source.url, target.url).following()
+    source("SET", "first", 1)
+    wait_until(lambda: target("EXISTS", "first"), "the first write", WAIT_S)
+    target("CLIENT", "PAUSE", 2000, "WRITE")
+    atomically(
+        source, "RPUSH list a", "PEXPIRE list 1500", "RPUSH list b", "LMOVE list other LEFT LEFT", "PERSIST list"
+    )
+    importer.finish()
+    assert [target("LRANGE", key, 0, -1) for key in ("list", "other")] == [[b"b"], [b"a"]]
+
+
+@pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 143), (signal.SIGKILL, -9)])
+def test_an_interrupted_import_leaves_the_right_expiry(
+    sources: Sources, target: Connection, number: signal.Signals, status: int
+) -> None:
+    source = sources.server()
+    source("SET", "copied", 1, "PX", HOUR_MS)
+    importer = sources.importer(source.url, target.url).following()
+    source("SET", "followed", 1, "PX", HOUR_MS)
+    wait_until(lambda: target("EXISTS", "followed"), "the write", WAIT_S)
+    importer.process.send_signal(number)
+    assert ("interrupted and is incomplete" in importer.ended(status)) == (number == signal.SIGTERM)
+    for key in ("copied", "followed"):
+        assert target("PEXPIRETIME", key) == source("PEXPIRETIME", key)
+
+
+# --- sources and rights ---
+
+
+def test_a_replica_as_source_keeps_the_selected_database(sources: Sources, target: Connection) -> None:
+    master = sources.server()
+    replica = sources.replica(master)
+    master.checked([("SET", "key", "zero"), ("SELECT", 3), ("SET", "key", "old"), ("WAIT", 1, 0)])
+    importer = sources.importer(replica.url, target.url).following()
+    master.checked([("SET", "key", "three"), ("WAIT", 1, 0)])
+    importer.finish()
+    assert target.checked([("GET", "key"), ("SELECT", 3), ("GET", "key")]) == [b"zero", b"OK", b"three"]
+
+
+def test_missing_rights_are_named(sources: Sources, target: Connection) -> None:
+    source = sources.server()
+    source("ACL", "SETUSER", "importer", "on", ">secret", "+psync", "+replconf")
+    source("SET", "key", 1)
+    url = f"redis://importer:secret@{source.url}"
+    assert RIGHTS in sources.importer(url, target.url).ended(1)
+    assert target("DBSIZE") == 0
+    assert "1 key copied" in sources.importer(url, target.url, "--once").ended()
+
+    source("ACL", "SETUSER", "importer", "+info")
+    importer = sources.importer(url, target.url, "--replace").following()
+    with importer.paused():
+        renew_while_paused(source)
+    output = importer.ended(1)
+    assert "1 key could not be copied again" in output
+    assert RIGHTS in output
+
+
+def test_stream_commands_for_replicas_are_replayed(sources: Sources, target: Connection) -> None:
+    source = sources.server("--stream-node-max-entries", 2, program="redis-8")
+    importer = sources.importer(source.url, target.url).following()
+    atomically(
+        source,
+        *["XADD stream MAXLEN ~ 6 LIMIT 2 * LIMIT 5"] * 12,
+        *("XTRIM stream MAXLEN ~ 3 LIMIT 2", "XCFGSET stream IDMP-DURATION 10"),
+        *("XADD stream IDMP producer 1 * field 1", "XADD stream IDMPAUTO producer * field 2"),
+    )
+    assert "copied again" not in importer.finish()
+    assert target("XRANGE", "stream", "-", "+") == source("XRANGE", "stream", "-", "+")
+
+
+def test_flushes_are_followed_and_an_unknown_type_is_an_error(sources: Sources, target: Connection) -> None:
+    source = sources.server(program="redis-8")
+    importer = sources.importer(source.url, target.url).following()
+    atomically(source, "SET a 1", "FLUSHALL", "SET b 1", "SELECT 1", "SET c 1", "FLUSHDB", "ARSET array 0 x")
+    assert "ARSET" in importer.ended(1)
+    assert target.info("keyspace").keys() == {"db0"}
+    assert target("KEYS", "*") == [b"b"]
+
+
+# --- Redis Cluster ---
+
+
+def test_keys_that_move_between_masters_arrive(sources: Sources, target: Connection) -> None:
+    """Also to a master that had no slots, and back."""
+    first, second = masters = sources.cluster(2)
+    empty = sources.join(masters)
+    library = "#!lua name=lib\nredis.register_function('one', function() return 1 end)"
+    for master in masters:
+        url = documented_user(master)
+        master("FUNCTION", "LOAD", library)
+    second("RPUSH", "{a}list", "start")
+    importer = sources.importer(url, target.url).following()
+    with importer.paused():
+        for old, new in ((second, first), (first, empty), (empty, second), (second, first)):
+            begin_migration(SLOT, old, new)
+            end_migration(SLOT, old, new, masters)
+            wait_until(lambda new=new: new("RPUSH", "{a}list", new.port), "the new owner", WAIT_S)
+    importer.finish()
+    assert target("LRANGE", "{a}list", 0, -1) == first("LRANGE", "{a}list", 0, -1)
+    assert target("FCALL", "one", 0) == 1
+
+
+def test_a_master_that_joins_later_ends_the_import(sources: Sources, target: Connection) -> None:
+    (old,) = masters = sources.cluster(1)
+    old("SET", "{a}key", 1)
+    importer = sources.importer(old.url, target.url).following()
+    with importer.paused():
+        new = sources.join(masters)
+        begin_migration(SLOT, old, new)
+        end_migration(SLOT, old, new, masters)
+        importer.process.send_signal(signal.SIGINT)
+    assert f"{new.url} became a master" in importer.ended(1)
+
+
+# --- compare ---
+
+
+def test_compare_ignores_what_a_master_does_not_replicate(sources: Sources, target: Connection) -> None:
+    source = sources.server()
+    for each in (source, target):
+        atomically(each, "XADD s 1-0 f v", "XADD s 2-0 f v", "PFADD hll a b")
+    atomically(source, "XGROUP CREATE s a 0", "XGROUP CREATE s z 0", "XREADGROUP GROUP z alice STREAMS s >")
+    atomically(source, "XREADGROUP GROUP z alice STREAMS s 0", "XGROUP CREATECONSUMER s z idle", "PFCOUNT hll")
+    atomically(target, "XGROUP CREATE s z 0", "XGROUP CREATE s a 0", "XCLAIM s z alice 0 1-0 2-0 FORCE LASTID 2-0")
+    assert compare(source.url, target.url) == "no difference\n"
+
+    atomically(target, "XCLAIM s z bob 0 2-0", "PFADD hll c")
+    assert "2 keys differ" in compare(source.url, target.url)
