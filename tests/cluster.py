@@ -256,9 +256,9 @@ class TestCluster:
         return True
 
     def wait_home(self, timeout_s: float = START_S) -> None:
-        """The leaders are spread: with as many shards as nodes, one on each node."""
-        spread = min(len(self.nodes), self.shard_count)
-        wait_until(lambda: len(set(self.leaders().values())) == spread, "leaders are spread", timeout_s)
+        """Waits until each shard is led by its preferred replica. Before that, leadership can move at any moment."""
+        preferred = {shard: self.nodes[shard % len(self.nodes)].name for shard in range(self.shard_count)}
+        wait_until(lambda: self.leaders() == preferred, "the preferred replicas lead", timeout_s)
 
     def wait_settled(self, timeout_s: float = 0.75 * START_S) -> None:
         """Every replica on a running node has applied all that is in the log."""

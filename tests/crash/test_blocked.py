@@ -102,8 +102,9 @@ class Traffic:
 def test_each_element_is_handed_out_once_while_leaders_are_killed(cluster: TestCluster) -> None:
     moved: list[bytes] = []
     for label in ("first", "second"):
-        leader = cluster.leader(0)
-        traffic = Traffic(cluster.followers(0), label)
+        cluster.wait_home()
+        leader, *followers = cluster.nodes
+        traffic = Traffic(followers, label)
         traffic.wait_for_pushes(200)
         leader.kill()
         traffic.wait_for_pushes(300)
@@ -111,7 +112,7 @@ def test_each_element_is_handed_out_once_while_leaders_are_killed(cluster: TestC
         taken = traffic.popped + traffic.moved
         moved += traffic.moved
         assert len(taken) == len(set(taken)), "an element was handed out twice"
-        assert set(traffic.pushed) <= set(taken), f"an element was lost: {traffic.errors}"
+        assert set(traffic.pushed) <= set(taken), f"an element was lost: {set(traffic.errors)}"
         assert set(taken) <= {*traffic.pushed, *traffic.unsure}
         cluster.start()
     client = cluster.nodes[0].client()
@@ -121,7 +122,8 @@ def test_each_element_is_handed_out_once_while_leaders_are_killed(cluster: TestC
 
 
 def test_who_waits_is_served_by_the_next_leader_in_the_order_of_arrival(cluster: TestCluster) -> None:
-    leader, [first, second] = cluster.leader(0), cluster.followers(0)
+    cluster.wait_home()
+    leader, first, second = cluster.nodes
     served: list[tuple[int, bytes]] = []
 
     def wait(number: int, node: NodeProcess) -> None:

@@ -173,6 +173,7 @@ def test_large_collections_outlive_crashes_lag_and_damage(cluster: TestCluster) 
         cluster.leader(0).kill()
         go_on(windows)
         cluster.start()
+        cluster.wait_home()
         victim = cluster.followers(0)[0]
         victim.kill()
         with cluster.leader(0).client() as client:

@@ -141,7 +141,7 @@ def test_writes_at_a_frozen_and_deposed_leader_end_once(cluster: TestCluster) ->
 
 def test_killing_a_follower_is_not_noticed_by_clients_of_other_nodes(tmp_path_factory: pytest.TempPathFactory) -> None:
     with running_cluster(tmp_path_factory.mktemp("follower"), shards=1, ELECTION_TIMEOUT_MS="2000") as cluster:
-        wait_until(lambda: cluster.leaders() == {0: "n1"}, "the preferred replica leads")
+        cluster.wait_home()
         leader, (follower, other) = cluster.leader(0), cluster.followers(0)
         with writing([leader, other]) as writers:
             term = leader.shards()[0]["term"]

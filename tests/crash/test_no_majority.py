@@ -28,7 +28,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
 def cluster(shared: TestCluster) -> Iterator[TestCluster]:
     """All nodes run and are not frozen, before and after."""
     shared.start()
-    wait_until(lambda: shared.leaders() == {0: "n1"}, "the preferred replica leads, so leadership will not move")
+    shared.wait_home()
     yield shared
     for node in shared.running:
         node.thaw()

@@ -22,6 +22,7 @@ def test_a_leader_whose_machine_stood_still_answers_with_what_was_written_meanwh
         injectors = {node.name: Injector(node) for node in cluster.nodes}
         cluster.start()
         for value in (b"1", b"2"):
+            cluster.wait_home()
             leader = cluster.leader(0)
             other = next(node for node in cluster.nodes if node is not leader)
             with leader.connect() as client:
