@@ -52,6 +52,8 @@ def size_of(reply: Any) -> int:
     """The size of a reply in bytes. Counting stops once the size exceeds `REPLY_BYTES_MAX`."""
     if type(reply) is bytes:
         return len(reply)
+    if reply is None:
+        return 0
     size = 0
     arrays: list[Collection[Any]] = [reply if type(reply) is list else (reply,)]
     while arrays:

@@ -171,6 +171,11 @@ class Peers:
         link = self.links.get(name)
         return 0 if link is None else link.waiting_bytes
 
+    def queued(self, name: str) -> list[Message]:
+        """The messages for node `name` that this turn has gathered so far."""
+        link = self.links.get(name)
+        return [] if link is None else link.out
+
     def flush(self) -> None:
         """Sends what this turn has gathered, one frame per peer."""
         waiting, self._waiting = self._waiting, []

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from collections.abc import Set as AbstractSet
 from functools import lru_cache
+from typing import Final
 
 from respkv import errors
 from respkv.commands import longdouble
@@ -401,6 +402,9 @@ def incrbyfloat(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return text
 
 
+_FEW_KEYS: Final = 128
+
+
 @command(
     "MGET",
     arity=-2,
@@ -416,7 +420,12 @@ def incrbyfloat(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax="key...",
 )
 def mget(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return db.strings(args[1:])
+    keys = args[1:]
+    if len(keys) <= _FEW_KEYS:
+        return db.strings(keys)
+    distinct = list(dict.fromkeys(keys))  # a large value that is named many times is loaded once
+    values = dict(zip(distinct, db.strings(distinct), strict=True))
+    return list(map(values.__getitem__, keys))
 
 
 def _set_all(db: Db, keys: list[bytes], values: list[bytes]) -> None:

@@ -46,6 +46,7 @@ from respkv.keyspace.system import (
 from respkv.keyspace.usage import Frequency, Recency, Usage
 from respkv.keyspace.values import PARTED, STRING, InDoubt
 from respkv.reply import RespError
+from respkv.reply_limit import Meter
 from respkv.storage.batch import CLEAR_FIELD, EXPIRED, Batch, Columns, Patch, is_expiry
 from respkv.storage.bitcask import Bitcask
 from respkv.storage.chain import EXPIRY_MAX, expiry_of
@@ -313,12 +314,13 @@ class Db:
         return whole
 
     def strings(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """The values of string keys; None for those that are absent or hold another type."""
+        """The values of string keys; None for those that are absent or hold another type. Raises RespError when those
+        that have to be loaded exceed the reply size limit."""
+        one, meter = self._string_or_none, Meter()
         if self._batch is not None:
-            return list(map(self._string_or_none, keys))
-        one = self._string_or_none
-        found = map(self.cask.cache.at_hand, keys)
-        return [value if isinstance(value, bytes) else one(key) for key, value in zip(keys, found, strict=True)]
+            return meter.collect(map(one, keys))
+        found = zip(keys, map(self.cask.cache.at_hand, keys), strict=True)
+        return [value if isinstance(value, bytes) else meter.add(one(key)) for key, value in found]
 
     def _string_or_none(self, key: bytes) -> bytes | None:
         try:

@@ -48,6 +48,7 @@ from respkv.server.metrics.readiness import Readiness
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.server.metrics.traffic import Traffic
+from respkv.server.session.backlog import NodeBacklog
 from respkv.shard.proposer import Proposer
 from respkv.shard.replica import Replica
 from respkv.storage import Snapshot
@@ -149,6 +150,7 @@ class Server:
         for proposer in self.proposers:
             proposer.on_slow = self.timekeeper.applied_slowly
             proposer.on_script_flush = partial(log_script_flush, proposer.shard)
+            proposer.backlog = NodeBacklog(peers)
         for replica in self.replicas:
             replica.machine.scripts.surroundings = Surroundings(self, replica.proposer.shard)
         config.watch(self._configure)

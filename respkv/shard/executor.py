@@ -24,10 +24,12 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.events import MISS, Observed
 from respkv.keyspace.system import SystemRecord
 from respkv.reply import NULL_ARRAY, Reply, RespError
+from respkv.reply_limit import SCALARS, Meter
 from respkv.scripting import Ended
 from respkv.shard.lines import BLOCK_OP, WITHDRAW_OP, Served
 from respkv.shard.long import values_of
 from respkv.shard.operations import EVICT_OP, EXPIRE_OP, REFUSED_OP, SWEEP_OP, SYSTEM_OP, keys_of, looked_for, looks
+from respkv.shard.reply_budget import Admit, bounded
 from respkv.shard.runs import AS_OP, BY_OP, CLUSTERED, LongPut, Ops, Puts, Run, database_of
 from respkv.shard.scripts import Scripts
 from respkv.shard.transaction import EXEC_OP, WATCH_OP, Watched, transaction_of
@@ -95,6 +97,7 @@ class Executor:
         self._db = machine.db
         self._counts: Machine | Result = machine  # has the hits and misses of what is being run
         self._is_untouched: Callable[[Watched], bool] = self._is_as_stamped
+        self._admit: Admit | None = None
 
     # -- the commands of an entry
 
@@ -105,11 +108,13 @@ class Executor:
         body: Sequence[memoryview] = (),
         is_untouched: Callable[[Watched], bool] | None = None,
         may_stop: Callable[[int], bool] = lambda _count: False,
+        admit: Admit | None = None,
     ) -> Result:
         """Runs commands on the applied state, as of `now_ms`, and leaves that as it is.
 
         Once that has taken `LONG_RUN_S` it ends behind any command, the n-th, for which `may_stop(n)` is true.
-        `is_untouched` judges keys that a transaction watches, instead of this leader's stamps.
+        `is_untouched` judges keys that a transaction watches, instead of this leader's stamps. `admit` may
+        refuse large replies (`respkv.shard.reply_budget`).
 
         Raises:
             DamagedCommand: a record is damaged that one of them needs.
@@ -118,7 +123,7 @@ class Executor:
         machine, db, observer, result = self._machine, self._db, self._db.observer, Result()
         db.now_ms = now_ms
         self._is_untouched = is_untouched or self._is_as_stamped
-        self._counts = result
+        self._counts, self._admit = result, admit
         db.begin()
         db.ready.clear()
         machine.lines.take_back()
@@ -158,7 +163,7 @@ class Executor:
                 elif self._run_all(run.commands, result, until, may_stop):
                     break
                 if db.ready:
-                    self._machine.lines.serve(db, self.run_command)
+                    self._machine.lines.serve(db, self.run_bounded)
         except BaseException as fault:
             failure = _failure(fault, runs, len(result.replies))
             if failure is None:
@@ -187,8 +192,10 @@ class Executor:
                     reply = function(db, args, context)
                 except RespError as refusal:
                     reply = refusal.with_traceback(None)
+            if type(reply) not in SCALARS:
+                reply = bounded(args, reply, self._admit, len(replies))
             if ready:
-                machine.lines.serve(db, self.run_command)
+                machine.lines.serve(db, self.run_bounded)
             replies.append(reply)
             after = time.perf_counter()
             if after - before >= slow_s:
@@ -214,6 +221,10 @@ class Executor:
         if type(reply) is not RespError:
             self.count_lookups(reply)
         return reply
+
+    def run_bounded(self, args: list[bytes], db: Db | None = None) -> Reply:
+        """`run_command` with the reply size limit. Raises `Ended` if a write has to be rolled back."""
+        return bounded(args, self.run_command(args, db))
 
     def count_lookups(self, reply: Reply) -> None:
         """Counts hits and misses of a command whose reply has None for each key that is absent."""
@@ -253,7 +264,7 @@ class Executor:
     def _run_in_script(self, args: list[bytes], db: Db) -> Reply:
         if db.batch is None and db.cask.expires:
             self._machine.require_certainty([db.stored(key) for key in keys_of(args)])
-        reply = self.run_command(args, db)
+        reply = self.run_bounded(args, db)
         if args[0] in _FLUSHES and isinstance(result := self._counts, Result) and not isinstance(reply, RespError):
             flush = ScriptFlush(len(result.replies), args[0].decode().lower(), db.number, self.scripts.user)
             result.script_flushes.append(flush)
@@ -274,7 +285,7 @@ class Executor:
         if name == REFUSED_OP:
             return RespError(args[1].decode("utf-8", "surrogateescape"))
         if name == BLOCK_OP:
-            return machine.lines.block(args, self._db, self.run_command)
+            return machine.lines.block(args, self._db, self.run_bounded)
         if name == WITHDRAW_OP:
             return machine.lines.withdraw(args)
         if name == SYSTEM_OP:
@@ -307,7 +318,17 @@ class Executor:
         transaction = transaction_of(args)
         if not all(map(self._is_untouched, transaction.watched)):
             return NULL_ARRAY
-        return [self.run_command(command) for command in transaction.commands]
+        replies: list[Reply] = []
+        meter = Meter()
+        try:
+            for command in transaction.commands:
+                reply = self.run_command(command)
+                if type(reply) is RespError and reply.is_oversize:
+                    return reply
+                replies.append(reply if type(reply) in SCALARS else meter.add(reply))
+        except RespError as oversize:
+            return oversize.with_traceback(None)
+        return replies
 
     def _is_as_stamped(self, watched: Watched) -> bool:
         """Whether nobody has written the key since it was watched, and it has not expired."""

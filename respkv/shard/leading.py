@@ -27,6 +27,7 @@ from respkv.shard.operations import REFUSED_OP
 from respkv.shard.outcomes import Proposal
 from respkv.shard.pace import Pace
 from respkv.shard.refusal import Refusal
+from respkv.shard.reply_budget import RunBudget
 from respkv.shard.runs import Ops
 from respkv.storage.batch import Columns
 from respkv.storage.errors import Damaged
@@ -318,7 +319,8 @@ class Leading:
         runs = [run for batch in batches for run in batch.runs]
         body = [memoryview(part) for batch in batches for part in batch.body]
         try:
-            result = self._machine.run(now_ms, runs, body, may_stop=partial(_may_stop, batches))
+            admit = RunBudget(batches, self._proposer.backlog).admit
+            result = self._machine.run(now_ms, runs, body, may_stop=partial(_may_stop, batches), admit=admit)
         except DamagedCommand as damaged:
             self._on_damaged(batches, damaged)
             return None

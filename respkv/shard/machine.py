@@ -19,6 +19,7 @@ from respkv.keyspace.system import RECORDS_BUCKET, RESERVED, SystemRecord, name_
 from respkv.keyspace.values import STRING
 from respkv.raft.clock import Clock
 from respkv.reply import Reply, RespError
+from respkv.reply_limit import SCALARS, check_size, size_of
 from respkv.scripting import Ended
 from respkv.shard import operations
 from respkv.shard.executor import Executor, Result
@@ -187,7 +188,7 @@ class Machine:
         observer = self.db.observer
         self.suspender.begin_read()
         try:
-            reply = self._executor.run_command(args)
+            reply = self._executor.run_bounded(args)
         except Ended as ended:
             reply = ended.reply
         finally:
@@ -217,6 +218,8 @@ class Machine:
             reply: Reply = spec.fn(db, args, self._context)
         finally:
             self.suspender.end_read()
+        if type(reply) not in SCALARS and type(reply) is not bytes:
+            check_size(size_of(reply))
         if spec.name == "mget":
             self.count_lookups(reply)
         else:

@@ -43,6 +43,7 @@ from respkv.shard.outcomes import IN_FLIGHT_MAX, Outcomes
 from respkv.shard.pace import Pace
 from respkv.shard.reads import Reads
 from respkv.shard.refusal import Refusal, strictest
+from respkv.shard.reply_budget import Backlog
 from respkv.shard.requests import Requests
 from respkv.shard.validation import FORWARD, FORWARD_LONG, FORWARDED, LATER, READ, READ_DONE, SERVED, check
 from respkv.storage.cache import ReadCache
@@ -122,6 +123,7 @@ class Proposer(Gathering):
         self.read, self.read_long = reads.add, reads.add_long
         self.on_slow: Callable[[Any, list[bytes], float], None] = lambda client, args, seconds: None
         self.on_script_flush: Callable[[Any, ScriptFlush], None] = lambda client, flush: None
+        self.backlog = Backlog()
         self.leading = None if group is None else Leading(self, group, pace or Pace())
         self.forwarding = Forwarding(shard.id, self, self.outcomes, self.reads, leadership, send=send)
         self.requests = Requests(self)

@@ -255,12 +255,26 @@ class Reads:
             if (self.asked.name, self.asked.term) == (name, term):
                 return True
             self.recall()
-        proposer, reads = self._proposer, self.waiting
+        proposer = self._proposer
+        reads, deferred = self._split_congested()
+        if not reads:
+            return True
         if not proposer.send(name, (READ, proposer.shard, request, term, [read.args for read in reads])):
             return False
-        self.waiting = []
+        self.waiting = deferred
         self.asked = _Asked(request, name, term, list(reads))
         return True
+
+    def _split_congested(self) -> tuple[list[Read], list[Read]]:
+        """The waiting reads that may be forwarded, and those that wait until their client has read earlier replies."""
+        proposer, reads = self._proposer, self.waiting
+        congested = set(filter(proposer.backlog.is_congested, {read.caller.client for read in reads}))
+        if not congested:
+            return reads, []
+        deferred = [read for read in reads if read.caller.client in congested]
+        for read in deferred:
+            read.deadline = max(read.deadline, proposer.now() + proposer.timeout_s)
+        return [read for read in reads if read.caller.client not in congested], deferred
 
     def on_done(self, request: int, status: int, content: Any, parts: list[bytes] | None = None) -> None:
         """The answer to `request`. Raises BadMessage: nothing has changed."""

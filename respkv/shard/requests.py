@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Any, Literal
 from respkv.cluster.frames import Parts
 from respkv.cluster.slots import slot_of
 from respkv.reply import LongBulk, RespError
+from respkv.reply_limit import SCALARS, backlog_full, is_large, overflows, size_of
 from respkv.shard.batches import LONG_BYTES_PER_S, Caller, Sink, finish
+from respkv.shard.operations import can_read
 from respkv.shard.refusal import growth_of_runs, strictest
-from respkv.shard.runs import count_commands, count_ops
+from respkv.shard.runs import Ops, count_commands, count_ops
 from respkv.shard.validation import (
     APPLIED,
     FAILED,
@@ -32,7 +34,7 @@ REPLY_BYTES_MAX = 4 << 20  # a message of replies to forwarded reads ends when i
 class Forwarded(Caller):
     """Another node's batch or reads, answered by one message. Reads that fail are refused, so that it asks again."""
 
-    __slots__ = ("_kind", "_peer", "_proposer", "_request", "_values", "failed", "value_bytes")
+    __slots__ = ("_kind", "_peer", "_proposer", "_request", "_values", "commands", "failed", "value_bytes")
 
     def __init__(self, proposer: Proposer, peer: str, kind: int, request: int, count: int) -> None:
         super().__init__()
@@ -41,6 +43,7 @@ class Forwarded(Caller):
         self._kind = kind
         self._request = request
         self._values: list[Any] = [None] * count
+        self.commands: list[list[bytes]] = []  # of a batch, by token
         self.value_bytes = 0
         self.failed: RespError | None = None
 
@@ -49,9 +52,18 @@ class Forwarded(Caller):
         return self._peer
 
     def put(self, token: int, value: Any) -> None:
+        if type(value) not in SCALARS and type(value) is not LongBulk:  # `expect` counts a long value
+            size = size_of(value)
+            if is_large(size) and self._is_read(token) and overflows(self._undelivered_bytes(), size):
+                value, size = backlog_full(), 0
+            self.value_bytes += size
         self._values[token] = value
-        if type(value) is bytes:
-            self.value_bytes += len(value)
+
+    def _is_read(self, token: int) -> bool:
+        return self._kind == READ_DONE or can_read(self.commands[token])
+
+    def _undelivered_bytes(self) -> int:
+        return self.value_bytes + self._proposer.backlog.undelivered_bytes(self._peer)
 
     @property
     def count(self) -> int:
@@ -66,12 +78,26 @@ class Forwarded(Caller):
         self.failed = error
 
     def expect(self, value_bytes: int) -> None:
-        self._proposer.send(self._peer, (LATER, self._proposer.shard, self._request, value_bytes))
+        self.value_bytes += value_bytes
+        self._tell_later(value_bytes)
 
     def postpone(self) -> None:
-        self.expect(LONG_BYTES_PER_S)
+        self._tell_later(LONG_BYTES_PER_S)
+
+    def _tell_later(self, value_bytes: int) -> None:
+        self._proposer.send(self._peer, (LATER, self._proposer.shard, self._request, value_bytes))
+
+    def _cut_at_overflow(self) -> None:
+        """Leaves out the reads that did not fit beside earlier ones, so that their node asks for them again."""
+        error = backlog_full()
+        for token, value in enumerate(self._values):
+            if type(value) is RespError and value == error:
+                self.cut(max(1, token))
+                return
 
     def done(self) -> None:
+        if self._kind == READ_DONE and RespError in map(type, self._values):
+            self._cut_at_overflow()
         parts: Parts | None = None
         status: int = APPLIED
         content: Any = self._values
@@ -108,6 +134,7 @@ class Requests:
         self.counts[peer] += count_commands(runs)
         count, size = count_ops(runs), len(encoded) + sum(map(len, body or ()))
         caller = Forwarded(proposer, peer, FORWARDED, request, count)
+        caller.commands = [args for run in runs if isinstance(run, Ops) for args in run.commands]
         caller.pending = 1
         sinks: list[Sink] = [(caller, token) for token in range(count)]
         batch = proposer.batch(runs, sinks, [caller], body or [], size, proposer.now())

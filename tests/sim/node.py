@@ -138,6 +138,9 @@ class SimPeers:
     def waiting_bytes(self, peer: str) -> int:
         return 0
 
+    def queued(self, peer: str) -> list[Any]:
+        return self.out.get(peer, [])
+
     def flush(self) -> None:
         out, self.out = self.out, {}
         for peer, messages in out.items():

@@ -107,7 +107,7 @@ class Recorder:
     def let_go(self) -> None:
         self.watches.clear()
 
-    def run(self, now_ms: int, runs: list[Any], body: Any = (), may_stop: Any = None) -> Any:
+    def run(self, now_ms: int, runs: list[Any], body: Any = (), may_stop: Any = None, admit: Any = None) -> Any:
         values = values_of(runs, body)
         written: list[tuple[bytes, bytes | LongRecord]] = []
         replies = []

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 from respkv.checksum import crc32
 from respkv.keyspace.collections.pages import Bound, Fields, Page
 from respkv.keyspace.collections.tree import Node, Path, Root, count_items
+from respkv.keyspace.suspension import in_pieces
 from respkv.keyspace.values import PARTED
 from respkv.reply_limit import Meter
 
@@ -226,11 +227,16 @@ class Mapping(Collection):
         return rng.sample(list(self.fields()), count)
 
     def pick_repeatedly(self, count: int, rng: random.Random) -> list[bytes]:
-        """So many fields, each of them any one."""
+        """So many fields, each of them any one. Raises RespError at the reply size limit."""
+        meter = Meter()
         if isinstance(self.root, Root) and count * 8 < len(self):
-            meter = Meter()
             return [meter.add(self.pick(rng)) for _ in range(count)]
-        return rng.choices(list(self.fields()), k=count)
+        fields, found = list(self.fields()), []
+        for piece in in_pieces(range(count), self._db.pages.check):
+            picked = rng.choices(fields, k=len(piece))
+            meter.add_strings(picked)
+            found += picked
+        return found
 
     def listed_scan(self, cursor: int, count: int) -> tuple[int, list[tuple[bytes, Any]]]:
         """`scan` for a reply, in Redis's order where it has one. Raises RespError at the reply size limit."""

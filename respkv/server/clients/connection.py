@@ -459,6 +459,11 @@ class Connection(asyncio.Protocol):
         return waiting + self.unsent_bytes
 
     @property
+    def is_write_blocked(self) -> bool:
+        """Whether the transport's write buffer is above its high-water mark."""
+        return self._write_blocked and self.transport is not None
+
+    @property
     def unsent_bytes(self) -> int:
         """What was handed to the socket and has not left."""
         return self.transport.get_write_buffer_size() if self.transport is not None else 0

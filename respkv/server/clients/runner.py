@@ -297,12 +297,13 @@ class Runner:
             server.timekeeper.failed(args, reply)
         except Exception:  # noqa: BLE001 - another replica or an entry answers, or `dispatch` tells of a fault of ours
             return None, 0.0
+        wire = encode(reply, connection.session.protocol)  # timed too: a large reply ends the client's share
         ended_at = Clock.now()
         if ended_at - began_at >= COSTLY_S:
             server.timekeeper.took(connection, command.spec, args, ended_at - began_at)
         proposer.command_counts[connection.session.cluster_view] += 1
         server.stats.together[command.spec] += 1
-        return encode(reply, connection.session.protocol), ended_at
+        return wire, ended_at
 
     # -- writes
 

@@ -17,7 +17,8 @@ from respkv.server.commands.client_lines import line_of
 from respkv.server.commands.connection import is_printable, set_name
 from respkv.server.commands.containers import at_most, container, declare_help
 from respkv.server.dispatch.router import LATER, Call, Later
-from respkv.server.session.buffers import Buffers, buffers, reply_bytes
+from respkv.server.session.buffers import Buffers, buffers
+from respkv.server.session.bursts import reply_bytes
 from respkv.server.session.session import HEARD, SILENT, SKIPS_NEXT, command_name
 
 _ADMIN = "admin loading stale noscript"

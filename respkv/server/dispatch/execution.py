@@ -10,11 +10,13 @@ from typing import TYPE_CHECKING, Any
 from respkv import errors
 from respkv.cluster.slots import slot_of
 from respkv.reply import Reply, RespError
+from respkv.reply_limit import backlog_full, is_large, overflows, size_of
 from respkv.resp.encoder import encode
 from respkv.server.dispatch.hooks import sent
 from respkv.server.dispatch.plan import Plan
 from respkv.server.dispatch.router import LATER, Call, Later, attempt, failed, has_open_writes
 from respkv.server.metrics.timekeeper import TRANSACTION
+from respkv.server.session.bursts import undelivered_bytes
 from respkv.shard.batches import Caller, finish
 from respkv.shard.transaction import exec_args
 
@@ -97,11 +99,17 @@ class Execution(Steps):
         self.holding = bool(plan.here or plan.others)
         self._plan = plan
         self._replies: list[Reply] = [None] * len(plan.commands)
+        self._reply_bytes = 0
         self._results: dict[int, Any] = {}
         self._protocols: dict[int, int] = {}
         self.replies: dict[int, bytes] = {}
 
     def put(self, token: int, value: Reply) -> None:
+        size = size_of(value)
+        is_droppable = token < 0 and is_large(size) and not self._plan.work[~token].is_write
+        if is_droppable and overflows(self._reply_bytes + undelivered_bytes(self.call.connection), size):
+            value, size = backlog_full(), 0
+        self._reply_bytes += size
         if token < 0:
             self._results[~token] = value
         else:
@@ -184,10 +192,13 @@ class Execution(Steps):
         """Runs a command about the server; whether its reply is still to come."""
         spec, args = self._plan.commands[position]
         connection = self.call.connection
+        if overflows(self._reply_bytes, 0):
+            self._replies[position] = backlog_full()
+            return False
         self.pending += 1
         reply = attempt(Call(connection, self, position, args, in_transaction=True), spec)
         if not isinstance(reply, Later):
-            self._replies[position] = reply
+            self.put(position, reply)
         self._protocols[position] = connection.session.protocol
         self.pending -= 1
         return self.pending > 0

@@ -24,6 +24,7 @@ from respkv.commands.waiting import wait_of
 from respkv.keyspace.system import check_keys
 from respkv.keyspace.values import InDoubt
 from respkv.reply import Reply, RespError
+from respkv.reply_limit import Meter
 from respkv.resp.encoder import encode
 from respkv.server.dispatch import hooks
 from respkv.server.dispatch.blocking import BlockedCall
@@ -124,7 +125,7 @@ class Call:
 class Spanning(Caller):
     """One command that runs on several shards: collects the parts' replies and merges them."""
 
-    __slots__ = ("_call", "_holds", "_log", "_parts", "_spread", "_values")
+    __slots__ = ("_call", "_holds", "_log", "_meter", "_parts", "_spread", "_values")
 
     def __init__(self, call: Call, spec: Spec, spread: Spread, parts: list[SpreadPart]) -> None:
         super().__init__(call.burst.size // max(1, len(parts)))
@@ -134,6 +135,7 @@ class Spanning(Caller):
         self._parts = parts
         self._values: list[Reply] = [None] * len(parts)
         self._holds = False
+        self._meter = Meter()
         self._log = flush_logger(call.session, spec.name, call.session.database) if spec.name in FLUSHES else None
 
     @property
@@ -141,7 +143,10 @@ class Spanning(Caller):
         return self._call.connection
 
     def put(self, token: int, value: Reply) -> None:
-        self._values[token] = value
+        try:
+            self._values[token] = self._meter.add(value)
+        except RespError as oversize:  # only reads span shards with large replies
+            self._values = [oversize.with_traceback(None)] * len(self._values)
 
     def fail(self, ok: bytes, error: RespError) -> None:
         """Nothing was answered in advance."""

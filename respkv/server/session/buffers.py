@@ -5,11 +5,9 @@ counted before.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from respkv.reply import LongBulk
-from respkv.server.session.bursts import Burst, Pushed
-from respkv.shard.batches import Caller
+from respkv.server.session.bursts import reply_bytes
 
 if TYPE_CHECKING:
     from respkv.server.clients.connection import Connection
@@ -55,11 +53,3 @@ def buffers_of(connection: Connection, posted_bytes: int = 0) -> Buffers:
         return Buffers(query, arguments, queued, replies, int(unsent > 0), unsent)
     parts = [unsent, *map(reply_bytes, connection.waiting)]
     return Buffers(query, arguments, queued, replies, sum(map(bool, parts)), sum(parts))
-
-
-def reply_bytes(part: Caller) -> int:
-    """The replies, or messages, that a waiter of a connection holds."""
-    if isinstance(part, Burst):
-        replies: list[Any] = part.replies  # a long one stands for itself
-        return sum(reply.value_bytes if type(reply) is LongBulk else len(reply) for reply in replies)
-    return part.size_bytes if isinstance(part, Pushed) else 0

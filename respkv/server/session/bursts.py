@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, cast
 
+from respkv.commands.table import COMMANDS
 from respkv.reply import LongBulk, Reply, RespError
-from respkv.resp.encoder import encode, encode_collection, parts_of
+from respkv.reply_limit import SCALARS, backlog_full, is_large, overflows, size_of
+from respkv.resp.encoder import OK, encode, encode_collection, parts_of
 from respkv.server.session.session import HEARD
 from respkv.shard.batches import Caller
 
@@ -18,11 +21,12 @@ if TYPE_CHECKING:
 class Burst(Caller):
     """Commands of any kind: `replies` in order, encoded; the reply at a place is that of the command there."""
 
-    __slots__ = ("commands", "connection", "expected_bytes", "is_muted", "protocol", "replies")
+    __slots__ = ("_written", "commands", "connection", "expected_bytes", "is_muted", "protocol", "replies")
 
     def __init__(self, connection: Connection, size: int, replies: list[bytes], commands: list[list[bytes]]) -> None:
         self.pending = 0
         self.expected_bytes = 0
+        self._written = 0  # how many replies `_write_ready` has written and cleared
         self.size = size
         self.proposers = []
         self.connection = connection
@@ -36,10 +40,33 @@ class Burst(Caller):
         return self.connection
 
     def put(self, token: int, value: Reply) -> None:
+        size = 0 if type(value) in SCALARS else size_of(value)
+        large = size and is_large(size)
+        if large and self._is_read(token) and overflows(undelivered_bytes(self.connection), size):
+            value = backlog_full()
         if type(value) is RespError:
             self.connection.server.timekeeper.failed(self.commands[token], value)
         # A long one stands for itself until it is written.
         self.replies[token] = cast("bytes", value) if type(value) is LongBulk else encode(value, self.protocol)
+        if large:
+            self._write_ready()
+
+    def _is_read(self, token: int) -> bool:
+        spec = COMMANDS.get(self.commands[token][0].upper())
+        return spec is not None and spec.is_readonly
+
+    def _write_ready(self) -> None:
+        """Writes the leading replies that are final, so that large ones do not pile up until the last has arrived.
+
+        An OK may be the provisional reply of a plain SET, so nothing is written past it."""
+        connection, start = self.connection, self._written
+        if self.is_muted or not connection.waiting or connection.waiting[0] is not self:
+            return
+        ready = list(takewhile(lambda reply: reply not in (b"", OK), islice(self.replies, start, None)))
+        if ready:
+            self._written += len(ready)
+            self.replies[start : self._written] = [b""] * len(ready)
+            connection.write(parts_of(ready))
 
     def prepared(self, token: int, value: Reply, check: Callable[[], None]) -> Reply:
         return encode_collection(value, self.protocol, check)
@@ -133,6 +160,19 @@ class Pushed(Caller):
 
     def wire(self, connection: Connection) -> bytes:
         return b"".join(self._messages)
+
+
+def reply_bytes(part: Caller) -> int:
+    """The bytes of the replies or messages that an item of a connection's reply queue holds."""
+    if isinstance(part, Burst):
+        replies: list[Any] = part.replies  # a long one stands for itself
+        return sum(reply.value_bytes if type(reply) is LongBulk else len(reply) for reply in replies)
+    return part.size_bytes if isinstance(part, Pushed) else 0
+
+
+def undelivered_bytes(connection: Connection) -> int:
+    """The bytes in a connection's reply queue and in its transport's write buffer."""
+    return connection.unsent_bytes + sum(map(reply_bytes, connection.waiting))
 
 
 class Awaited(Caller):
