@@ -219,11 +219,11 @@ def _restore_options(args: list[bytes]) -> _Options:
     return options
 
 
-def _load(payload: bytes, value_bytes_max: int) -> rdb.Value:
+def _load(db: Db, payload: bytes, value_bytes_max: int) -> rdb.Value:
     """Decodes the payload of RESTORE. Raises RespError."""
     items_max = max(RESTORED_ITEMS_MAX, len(payload))
     try:
-        return rdb.load(payload, value_bytes_max, items_max)
+        return rdb.load(payload, value_bytes_max, items_max, db.suspender.check)
     except rdb.BadChecksum:
         raise errors.generic("DUMP payload version or checksum are wrong") from None
     except rdb.TooLarge:
@@ -269,7 +269,7 @@ def restore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     ttl_ms = integer(args[2])
     if ttl_ms < 0:
         raise errors.generic("Invalid TTL value, must be >= 0")
-    value = _load(payload, ctx.value_bytes_max)
+    value = _load(db, payload, ctx.value_bytes_max)
     if ttl_ms:
         ttl_ms = wrap64(ttl_ms + (db.ahead_ms if options.absolute else db.now_ms))
     if ttl_ms and ttl_ms <= db.now_ms:

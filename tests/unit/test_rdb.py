@@ -318,3 +318,14 @@ def test_names_that_a_stream_repeats_count_towards_the_limit(field: bytes, consu
 def test_packed_elements_count_towards_the_limit(form: Form) -> None:
     with pytest.raises(TooLarge):
         load(payload(form.code, form.body), LIMIT, items_max=len(form.content) - 2)
+
+
+def test_too_many_elements_are_refused_before_any_is_parsed() -> None:
+    node = b"\x02" + encode_string(listpack([b"1"] * 1000))
+    bomb = payload(18, encode_length(100) + node * 100)
+    parsed: list[None] = []
+    with pytest.raises(TooLarge):
+        load(bomb, LIMIT, 99_999, check=lambda: parsed.append(None))
+    assert not parsed
+    assert len(load(bomb, LIMIT, 100_000, check=lambda: parsed.append(None)).content) == 100_000
+    assert len(parsed) == 100

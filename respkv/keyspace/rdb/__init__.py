@@ -20,8 +20,9 @@ from typing import Any, Final
 from crcmod import mkCrcFun
 
 from respkv.keyspace.rdb.streams import CODE_WITH_RELEASED
-from respkv.keyspace.rdb.strings import UNLIMITED, BadFormat, Reader, TooLarge, encode_string
+from respkv.keyspace.rdb.strings import UNLIMITED, BadFormat, Reader, TooLarge, encode_string, never_suspend
 from respkv.keyspace.rdb.values import EXPIRING_HASH, Value, decode_value, encode_value
+from respkv.keyspace.suspension import Check
 
 __all__ = ["OVERHEAD_BYTES", "VERSION", "BadChecksum", "BadFormat", "TooLarge", "Value", "crc64", "dump",
            "dump_libraries", "load", "load_libraries", "version_of", "with_footer"]  # fmt: skip
@@ -58,7 +59,9 @@ def version_of(payload: bytes) -> int:
     return int(_FOOTER.unpack_from(payload, len(payload) - _FOOTER.size)[0])
 
 
-def _without_footer(payload: bytes, value_bytes_max: int, items_max: int = UNLIMITED) -> Reader:
+def _without_footer(
+    payload: bytes, value_bytes_max: int, items_max: int = UNLIMITED, check: Check = never_suspend
+) -> Reader:
     """Raises BadChecksum."""
     end = len(payload) - _FOOTER.size
     if end < 0:
@@ -66,7 +69,7 @@ def _without_footer(payload: bytes, value_bytes_max: int, items_max: int = UNLIM
     version, checksum = _FOOTER.unpack_from(payload, end)
     if version not in _VERSIONS or crc64(memoryview(payload)[:-8]) != checksum:
         raise BadChecksum
-    return Reader(payload, 0, end, version=version, room_bytes=value_bytes_max, room_items=items_max)
+    return Reader(payload, 0, end, version=version, room_bytes=value_bytes_max, room_items=items_max, check=check)
 
 
 def dump_libraries(codes: Iterable[bytes]) -> bytes:
@@ -84,15 +87,15 @@ def load_libraries(payload: bytes, value_bytes_max: int) -> list[bytes]:
     return codes
 
 
-def load(payload: bytes, value_bytes_max: int, items_max: int = UNLIMITED) -> Value:
-    """The inverse of `dump`.
+def load(payload: bytes, value_bytes_max: int, items_max: int = UNLIMITED, check: Check = never_suspend) -> Value:
+    """The inverse of `dump`. `check` is called from time to time and may suspend the command.
 
     Raises:
         BadChecksum
         BadFormat: also for an empty collection.
         TooLarge: a kind of BadFormat, for more than `value_bytes_max` bytes or `items_max` packed elements.
     """
-    source = _without_footer(payload, value_bytes_max, items_max)
+    source = _without_footer(payload, value_bytes_max, items_max, check)
     value = decode_value(source.take(1)[0], source)
     if not value.content and type(value.content) is not bytes:
         raise BadFormat

@@ -9,7 +9,7 @@
 
 All but the intset end with 0xFF. Integers are little endian where nothing else is said. 65,535 entries, or 254 pairs,
 stand for any number from there on. Every function raises `BadFormat` for what Redis would refuse, and
-every parser raises `TooLarge` as soon as it finds more than `items_max` elements.
+a parser does so as soon as it finds more than `items_max` elements.
 
 Each listpack entry ends with its own length, the back-length. For entries of exactly 2^14 - 1, 2^21 - 1 and 2^28 - 1
 bytes there are two encodings: Redis 7.0 pads the back-length with a leading zero byte, and Redis 8.8 and Valkey 9.1 do
@@ -18,12 +18,12 @@ not. Each of these servers accepts only its own encoding. We read both.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 from struct import Struct, iter_unpack
 from typing import Final
 
-from respkv.keyspace.rdb.strings import UNLIMITED, BadFormat, TooLarge
+from respkv.keyspace.rdb.strings import UNLIMITED, BadFormat, Reader, TooLarge
 
 _END: Final = 0xFF
 _MANY: Final = 0xFFFF
@@ -37,6 +37,42 @@ _LONG_ENTRY: Final = 254  # a ziplist has the length of such an entry behind thi
 _PADDED_LENGTHS: Final = frozenset((1 << bits) - 1 for bits in (14, 21, 28))
 _ZIPMAP_MANY: Final = 254
 _ZIPMAP_LONG: Final = 254
+
+
+Parse = Callable[[bytes, int], list[bytes]]
+
+
+def unpack(source: Reader, parse: Parse) -> list[bytes]:
+    """Reads a string that holds a compact encoding, and returns its elements."""
+    return reserve(source, parse)()
+
+
+def reserve(source: Reader, parse: Parse) -> Callable[[], list[bytes]]:
+    """Reads such a string and charges its elements to `source.room_items`; the returned function parses it.
+
+    Parsing is slow, so a value of many strings reserves all of them first. Raises `TooLarge`.
+    """
+    data = source.string()
+    count = _count_max(parse, data)
+    source.room_items -= count
+    if source.room_items < 0:
+        raise TooLarge
+
+    def elements() -> list[bytes]:
+        source.check()
+        return parse(data, count)
+
+    return elements
+
+
+def _count_max(parse: Parse, data: bytes) -> int:
+    """An upper bound for the number of elements: the count in the header if that is exact, else what would fit."""
+    if parse is intset:
+        return min(int.from_bytes(data[4:8], "little"), len(data))
+    if parse is zipmap:
+        return len(data)
+    count = int.from_bytes(data[4:6] if parse is listpack else data[8:10], "little")
+    return len(data) // 2 if count == _MANY else count
 
 
 def _integer(data: bytes, start: int, end: int) -> bytes:
@@ -78,7 +114,7 @@ def listpack(data: bytes, items_max: int = UNLIMITED) -> list[bytes]:
             raise BadFormat
         found.append(item)
         if len(found) > items_max:
-            raise TooLarge
+            raise BadFormat
     if size != len(data) or count not in (len(found), _MANY):
         raise BadFormat
     return found
@@ -163,7 +199,7 @@ def ziplist(data: bytes, items_max: int = UNLIMITED) -> list[bytes]:
         at = end
         found.append(item)
         if len(found) > items_max:
-            raise TooLarge
+            raise BadFormat
     if size != len(data) or (found and tail != before) or tail > last or count not in (len(found), _MANY):
         raise BadFormat
     return found
@@ -176,7 +212,7 @@ def intset(data: bytes, items_max: int = UNLIMITED) -> list[bytes]:
     if size not in _INTSET_CODES or len(data) != _INTSET.size + size * count:
         raise BadFormat
     if count > items_max:
-        raise TooLarge
+        raise BadFormat
     numbers = [number for (number,) in iter_unpack(_INTSET_CODES[size], data[_INTSET.size :])]
     if any(after <= before for before, after in pairwise(numbers)):
         raise BadFormat
@@ -205,7 +241,7 @@ def zipmap(data: bytes, items_max: int = UNLIMITED) -> list[bytes]:
             if at > last:
                 raise BadFormat
         if len(found) > items_max:
-            raise TooLarge
+            raise BadFormat
     if data[0] not in (len(found) // 2, _ZIPMAP_MANY):
         raise BadFormat
     return found

@@ -20,13 +20,13 @@ values (their count before them) or values alone, and how many items these were.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any, Final
 
 from respkv.keyspace.collections.rows import ID_MIN
 from respkv.keyspace.collections.streams import CONSUMER, COUNT_MAX, GROUP, PENDING, Pending
-from respkv.keyspace.rdb.packed import listpack, pack_listpack
+from respkv.keyspace.rdb.packed import listpack, pack_listpack, reserve
 from respkv.keyspace.rdb.strings import BadFormat, Reader, encode_length, encode_string
 
 CODE: Final = 19
@@ -124,7 +124,8 @@ def _halves(entry_id: bytes) -> tuple[int, int]:
 
 def decode_stream(source: Reader, version: int) -> list[Any]:
     """The inverse of `encode_stream`. Raises `BadFormat`."""
-    entries = [entry for _ in range(source.length()) for entry in _entries(source)]
+    nodes = [(source.string(), reserve(source, listpack)) for _ in range(source.length())]
+    entries = [entry for first_id, elements in nodes for entry in _entries(source, first_id, iter(elements()))]
     count, last_id = source.length(), _id(source)
     deleted_id, added = ID_MIN, count
     if version > 1:
@@ -219,9 +220,8 @@ def _skip_producers(source: Reader) -> None:
     source.length(), source.length()  # how many entries had come so, and how many of these twice
 
 
-def _entries(source: Reader) -> list[tuple[bytes, list[bytes]]]:
-    """Those of one node."""
-    first_id, items = source.string(), iter(source.items(listpack))
+def _entries(source: Reader, first_id: bytes, items: Iterator[bytes]) -> list[tuple[bytes, list[bytes]]]:
+    """Decodes the entries of one node from the `items` of its listpack."""
     if len(first_id) != 16:
         raise BadFormat
     ms, sequence = _halves(first_id)

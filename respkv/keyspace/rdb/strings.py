@@ -15,11 +15,12 @@ more than `_COMPRESS_BYTES_MAX` are not compressed, so that DUMP does not hold u
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
 from mmap import mmap
 from typing import Final
 
 import lzf
+
+from respkv.keyspace.suspension import Check
 
 _INTEGERS: Final = {0xC0: struct.Struct("<b"), 0xC1: struct.Struct("<h"), 0xC2: struct.Struct("<i")}
 _LZF: Final = 0xC3
@@ -29,6 +30,10 @@ _COMPRESS_BYTES_MAX: Final = 64 << 20
 _GAIN_BYTES_MIN: Final = 4
 _LZF_RATIO_MAX: Final = 264 // 3 + 1  # no three bytes of LZF stand for more than 264
 UNLIMITED: Final = 1 << 62
+
+
+def never_suspend() -> None:
+    """The `Check` of a caller that cannot be suspended."""
 
 
 class BadFormat(Exception):
@@ -82,15 +87,25 @@ class Reader:
     version     of the format
     room_bytes  strings may have so many bytes in all from here on: so little compressed data cannot fill the memory
     room_items  the same limit for the elements of listpacks and the other compact encodings
+    check       called before each of these is parsed, so that a slow command can be suspended
     """
 
     def __init__(
-        self, data: bytes | mmap, at: int, end: int, *, version: int, room_bytes: int, room_items: int = UNLIMITED
+        self,
+        data: bytes | mmap,
+        at: int,
+        end: int,
+        *,
+        version: int,
+        room_bytes: int,
+        room_items: int = UNLIMITED,
+        check: Check = never_suspend,
     ) -> None:
         self.at = at
         self.version = version
         self.room_bytes = room_bytes
         self.room_items = room_items
+        self.check = check
         self._data = data
         self._end = end
 
@@ -137,12 +152,6 @@ class Reader:
             raise BadFormat
         self.spend(value_bytes)
         return _unpack(packed, value_bytes)
-
-    def items(self, parse: Callable[[bytes, int], list[bytes]]) -> list[bytes]:
-        """Reads a string that holds a compact encoding. `parse` is its parser in `respkv.keyspace.rdb.packed`."""
-        found = parse(self.string(), self.room_items)
-        self.room_items -= len(found)
-        return found
 
     def skip(self, count: int) -> None:
         """So many bytes."""

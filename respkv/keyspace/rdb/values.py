@@ -38,7 +38,7 @@ from struct import Struct
 from typing import Any, Final, NamedTuple
 
 from respkv.keyspace.rdb import streams
-from respkv.keyspace.rdb.packed import intset, listpack, ziplist, zipmap
+from respkv.keyspace.rdb.packed import intset, listpack, reserve, unpack, ziplist, zipmap
 from respkv.keyspace.rdb.strings import BadFormat, Reader, encode_length, encode_string
 from respkv.keyspace.values import HASH, LIST, SET, SORTED_SET, STREAM, STRING
 
@@ -191,7 +191,7 @@ def _hash_with_delays(source: Reader) -> list[tuple[bytes, bytes, int]]:
 
 def _packed_hash_with_expiries(source: Reader) -> list[tuple[bytes, bytes, int]]:
     _time(source)
-    words = source.items(listpack)
+    words = unpack(source, listpack)
     try:
         return list(zip(words[::3], words[1::3], map(int, words[2::3]), strict=True))
     except ValueError:
@@ -214,20 +214,23 @@ def _packed_scores(words: list[bytes]) -> dict[bytes, float]:
 
 
 def _ziplists(source: Reader) -> list[bytes]:
-    return [item for _ in range(source.length()) for item in source.items(ziplist)]
+    nodes = [reserve(source, ziplist) for _ in range(source.length())]
+    return [item for elements in nodes for item in elements()]
 
 
 def _nodes(source: Reader) -> list[bytes]:
-    found: list[bytes] = []
-    for _ in range(source.length()):
-        kind = source.length()
-        if kind == _PACKED:
-            found += source.items(listpack)
-        elif kind == _PLAIN and (node := source.string()):
-            found.append(node)
-        else:
-            raise BadFormat
-    return found
+    nodes = [_node(source) for _ in range(source.length())]
+    return [item for elements in nodes for item in elements()]
+
+
+def _node(source: Reader) -> Callable[[], list[bytes]]:
+    """Reads one node of a list, as `reserve` does."""
+    kind = source.length()
+    if kind == _PACKED:
+        return reserve(source, listpack)
+    if kind == _PLAIN and (item := source.string()):
+        return lambda: [item]
+    raise BadFormat
 
 
 _READERS: Final[dict[int, tuple[int, Callable[[Reader], Any]]]] = {
@@ -237,16 +240,16 @@ _READERS: Final[dict[int, tuple[int, Callable[[Reader], Any]]]] = {
     3: (SORTED_SET, _old_sorted_set),
     4: (HASH, _hash),
     5: (SORTED_SET, _sorted_set),
-    9: (HASH, lambda source: _pairs(source.items(zipmap))),
-    10: (LIST, lambda source: source.items(ziplist)),
-    11: (SET, lambda source: source.items(intset)),
-    12: (SORTED_SET, lambda source: _packed_scores(source.items(ziplist))),
-    13: (HASH, lambda source: _pairs(source.items(ziplist))),
+    9: (HASH, lambda source: _pairs(unpack(source, zipmap))),
+    10: (LIST, lambda source: unpack(source, ziplist)),
+    11: (SET, lambda source: unpack(source, intset)),
+    12: (SORTED_SET, lambda source: _packed_scores(unpack(source, ziplist))),
+    13: (HASH, lambda source: _pairs(unpack(source, ziplist))),
     14: (LIST, _ziplists),
-    16: (HASH, lambda source: _pairs(source.items(listpack))),
-    17: (SORTED_SET, lambda source: _packed_scores(source.items(listpack))),
+    16: (HASH, lambda source: _pairs(unpack(source, listpack))),
+    17: (SORTED_SET, lambda source: _packed_scores(unpack(source, listpack))),
     18: (LIST, _nodes),
-    20: (SET, lambda source: _members(source.items(listpack))),
+    20: (SET, lambda source: _members(unpack(source, listpack))),
     **{code: (STREAM, partial(streams.decode_stream, version=version)) for code, version in streams.CODES.items()},
 }
 _EXPIRING_HASHES: Final = (  # of Redis, and of Valkey: from 22 on their codes differ
