@@ -37,6 +37,7 @@ test: lint
 	@.ci/node
 	@.ci/browser
 	@.ci/go
+	@.ci/haproxy
 	$(BIN)/pytest -q -n 2 tests/unit tests/property tests/fuzz tests/sim tests/released
 	$(BIN)/pytest -q tests/compat tests/crash
 	[ ! -x .redis-8/bin/redis-server ] || PATH="$(CURDIR)/.redis-8/bin:$$PATH" $(BIN)/pytest -q $(NEWER:%=tests/compat/test_%.py)
@@ -49,6 +50,7 @@ lint: .venv/.stamp-dev
 
 libraries: .venv/.stamp-dev
 	@.ci/libraries $(PYTHON)
+	@.ci/haproxy
 	$(BIN)/pytest -q -s tests/libraries
 
 lowest: .venv-lowest/.stamp
