@@ -5,6 +5,7 @@ One line for each user, `user <name> <rules>`; blank lines are allowed, nothing 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from respkv import errors
@@ -103,7 +104,8 @@ def _read_line(
     """Adds the user of one line to `users`, or what is wrong with it to `problems`."""
     glued = next((word for word in words if _is_glued(word)), None)
     if glued is not None:
-        problems.append(f"{place}: '{errors.quoted(glued)}' holds a space that is no plain one.")
+        shown = errors.quoted(re.sub(rb"(?s)([<>#!]).*", rb"\1...", glued))  # without a password or its hash
+        problems.append(f"{place}: '{shown}' holds a space that is no plain one.")
         return
     if words[0] != b"user" or len(words) < 2:
         problems.append(f"{place} should start with user keyword followed by the username.")

@@ -9,10 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from respkv.acl.user import default_user
+from respkv.acl.users import Users, UsersError
 from respkv.cli import main
 from respkv.cli.credentials import AUTH_VARIABLE, masked, with_password
 from respkv.client import Address
 from respkv.config import ConfigError, load, parameters
+from respkv.server.metrics.slowlog import trimmed
 from tests.cluster import ROOT, START_S, environment, free_ports, wait_until
 
 
@@ -51,6 +54,13 @@ def test_configuration_errors_do_not_quote_secrets(text: str, tmp_path: Path) ->
     with pytest.raises(ConfigError) as raised:
         load(tmp_path / "c.toml", {})
     assert "4242" not in raised.value.reason
+
+
+def test_acl_errors_and_the_slow_log_do_not_quote_passwords() -> None:
+    with pytest.raises(UsersError, match="holds a space") as raised:
+        Users.from_text("user al on >hunter2\u00a0~*".encode(), "file", default_user(""))
+    assert "hunter2" not in str(raised.value)
+    assert b"hunter2" not in trimmed([b"CONFIG", b"SET", b"tls-key-file-pass", b"hunter2"])
 
 
 def test_reprs_do_not_show_secrets() -> None:

@@ -78,7 +78,9 @@ def printed(text: bytes) -> bytes:
     return b"".join(map(_SHOWN.__getitem__, text))
 
 
-_SECRET_OPTIONS: Final = frozenset((b"masterauth", b"masteruser", b"requirepass"))
+_SECRET_OPTIONS: Final = frozenset(
+    (b"masterauth", b"masteruser", b"requirepass", b"tls-key-file-pass", b"tls-client-key-file-pass")
+)
 
 
 def redacted(args: Sequence[bytes]) -> Sequence[bytes]:
