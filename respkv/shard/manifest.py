@@ -222,7 +222,8 @@ def _infer(directory: Path, blank: Manifest) -> Manifest:
 def _as_met(manifest: Manifest, met: dict[int, set[str]]) -> Manifest:
     """`manifest`, corrected where it contradicts the peers that the journal has met as replicas of each shard.
 
-    A voter has met more than half of the other replicas, and a node never meets itself.
+    A node never meets itself, and a voter has met more than half of the other replicas. One unmet replica is always
+    tolerated, because an introduction can be missed.
     """
     node, placement = manifest.node, list(manifest.placement)
     if not any(met.values()):
@@ -233,7 +234,8 @@ def _as_met(manifest: Manifest, met: dict[int, set[str]]) -> Manifest:
         if shard >= len(placement):
             continue
         replicas = set(placement[shard])
-        if not peers <= replicas or len(peers) <= (len(replicas) - 1) // 2:
+        unmet = len(replicas - peers - {node})
+        if not peers <= replicas or (unmet > 1 and unmet >= len(peers)):
             placement[shard] = tuple(sorted(peers | {node}))
             members |= peers
         elif node in peers and peers != replicas:

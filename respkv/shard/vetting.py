@@ -4,11 +4,11 @@ Each start of a node is a *run* with a random token. A node stores the token bef
 it before accepting a message. A directory that lacks the run a peer remembers is therefore an old copy. The checks are
 pairwise (`respkv.shard.claims`), so a restarting node needs no more peers than Raft does.
 
-| finding                                    | consequence                                                          |
-| ------------------------------------------ | -------------------------------------------------------------------- |
-| one directory is outdated                  | its node stops; the peer keeps running                               |
-| two histories, either could be the cluster | the link is blocked; a node that a majority contradicts stops        |
-| the directory is a copy of another one     | its node waits, and stops unless every node has an identical copy    |
+| finding                                      | consequence                                                       |
+| -------------------------------------------- | ----------------------------------------------------------------- |
+| a peer has seen a later run of the directory | the node stops; the peer keeps running                            |
+| two histories, either could be the cluster's | the link is blocked; a node that a majority contradicts stops     |
+| the directory is a copy of another node's    | the node waits, and stops unless every node has an identical copy |
 
 *Restore.* If all logs are identical no node knows of a write that another lacks, so the copies may vote. They first
 all move to `RESTORING` and only then take part; otherwise a slow node would find the others' logs already changed.
@@ -75,7 +75,7 @@ class _Peer:
     heard: bool = False
     claim: Claim | None = None  # stays None for an earlier version
     conflict: str | None = None  # blocks the link for as long as it lasts
-    is_fork: bool = False  # the conflict does not show which side is wrong
+    counts_against_us: bool = False  # this node may be the one that is wrong
 
 
 class Vetting:
@@ -169,7 +169,7 @@ class Vetting:
         peer = self._peers[name]
         if peer.claim is not None or standing != Standing.VOTER or self._identity.met(shard, name) in (None, life):
             return True
-        self._conflict(name, "the peer votes with another journal than this node remembers", is_fork=True)
+        self._conflict(name, "the peer votes with another journal than this node remembers", counts_against_us=True)
         self.review()
         return False
 
@@ -180,7 +180,7 @@ class Vetting:
         # a majority since it started, which applying an entry proves.
         if peer.claim is not None or self._groups[shard].applied == self._applied_at_start[shard]:
             raise WrongDirectory(f"{self._directory} and the directory of {name} have forked: {reason}. {REFILL}")
-        self._conflict(name, reason, is_fork=True)
+        self._conflict(name, reason, counts_against_us=True)
         self.review()
 
     def review(self) -> None:
@@ -237,22 +237,25 @@ class Vetting:
         if not theirs.takes_part or mine.state is theirs.state is State.JOINING:
             return False
         if reason := claims.fork(mine, theirs):
-            self._conflict(name, reason, is_fork=True)
+            self._conflict(name, reason, counts_against_us=True)
         elif reason := claims.outdated(mine, theirs):
-            raise WrongDirectory(f"{self._directory} {reason}, according to node {name}. {REFILL}")
+            if theirs.your_run is not None and theirs.your_run.directory == mine.directory:
+                raise WrongDirectory(f"{self._directory} {reason}, according to node {name}. {REFILL}")
+            # The peer has never seen this directory, so it may be the one that is in the wrong cluster.
+            self._conflict(name, f"this node's directory {reason}", counts_against_us=True)
         elif reason := claims.outdated(theirs, mine):
-            self._conflict(name, f"the peer's directory {reason}", is_fork=False)
+            self._conflict(name, f"the peer's directory {reason}", counts_against_us=False)
         return peer.conflict is None
 
-    def _conflict(self, name: str, reason: str, *, is_fork: bool) -> None:
+    def _conflict(self, name: str, reason: str, *, counts_against_us: bool) -> None:
         peer = self._peers[name]
-        peer.conflict, peer.is_fork = reason, is_fork
+        peer.conflict, peer.counts_against_us = reason, counts_against_us
         remedy = "start the node that has the wrong directory with its own, or with an empty one"
         log.error("peer_history_differs", peer=name, reason=reason, remedy=remedy)
         self._links.block(name)
 
     def _stop_if_outvoted(self) -> None:
-        forked = {name: peer for name, peer in self._peers.items() if peer.is_fork}
+        forked = {name: peer for name, peer in self._peers.items() if peer.counts_against_us}
         clusters = Counter(peer.claim.cluster if peer.claim else "" for peer in forked.values())
         agreeing = clusters.pop("", 0) + max(clusters.values(), default=0)
         if 2 * agreeing > len(self._others) + 1:

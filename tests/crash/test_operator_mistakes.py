@@ -12,7 +12,7 @@ import pytest
 from respkv.config.example import EXAMPLE_SECRET
 from respkv.shard import manifest
 from tests.cluster import START_S, NodeProcess, TestCluster, running_cluster, wait_until
-from tests.released.version import single
+from tests.released.version import TODAY, Version, single
 
 
 def save(directory: Path, target: Path) -> Path:
@@ -227,3 +227,32 @@ def test_the_example_secret_founds_no_public_cluster_but_an_existing_one_keeps_w
         cluster.wait_ready()
         cluster.start()
         assert keys(n3) == {"first"}
+
+
+def test_wrong_directories_are_refused_among_nodes_of_the_previous_release(tmp_path: Path, foreign: Path) -> None:
+    program = Version("bf34db6").program(tmp_path / "program")
+    with running_cluster(tmp_path / "cluster", shards=1, start=False) as cluster:
+        n1, n2, n3 = cluster.nodes
+        for node in cluster.nodes:
+            program.run(node)
+        cluster.start()
+        write(n1, "first")
+        cluster.wait_settled()
+        assert n3.stop() == 0
+        own, forked = save(n3.directory, tmp_path / "own"), save(n3.directory, tmp_path / "forked")
+        write(n1, "second")
+        with single(forked) as alone:
+            write(alone, "forked")
+            assert alone.stop() == 0
+        TODAY.run(n3)
+        for wrong, cause in ((forked, "single node"), (foreign, "different history")):
+            give(n3, wrong)
+            assert cause in refusal(n3)
+        give(n3, own)
+        cluster.start()
+        for node in (n2, n1):
+            assert node.stop() == 0
+            TODAY.run(node)
+            cluster.start()
+        wait_identified(cluster)
+        assert keys(n3) == {"first", "second"}
