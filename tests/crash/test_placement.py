@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections.abc import Iterator
@@ -12,8 +13,7 @@ from typing import Any
 import pytest
 import redis
 
-from respkv.shard.placement import BUSY_PER_S
-from tests.cluster import TestCluster, running_cluster, wait_until
+from tests.cluster import ROOT, TestCluster, running_cluster, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -28,11 +28,6 @@ class Counting:
         self.sums: dict[str, int] = {}
         self.errors: list[Exception] = []
         self._over = threading.Event()
-        self._since = 0.0
-
-    def is_busy(self) -> bool:
-        """Whether there was more to do than what a leader minds."""
-        return sum(self.sums.values()) > 3 * BUSY_PER_S * (time.monotonic() - self._since)
 
     def run(self, number: int, port: int, cluster_view: bool) -> None:
         keys = [f"count:{number}:{position}" for position in range(48)]
@@ -53,7 +48,6 @@ class Counting:
     @contextmanager
     def going(self, ports: list[int], *, cluster_view: bool = False) -> Iterator[None]:
         self._over.clear()
-        self._since = time.monotonic()
         threads = [
             threading.Thread(target=self.run, args=(number, ports[number % len(ports)], cluster_view))
             for number in range(CLIENTS)
@@ -68,12 +62,23 @@ class Counting:
                 thread.join()
 
 
+@contextmanager
+def sensitive_cluster(directory: Path, shards: int, **options: str) -> Iterator[TestCluster]:
+    """Three nodes that count any traffic as busy, so that a test does not depend on the machine's throughput."""
+    (directory / "sitecustomize.py").write_text("from respkv.shard import placement\nplacement.BUSY_PER_S = 1\n")
+    with running_cluster(directory / "cluster", shards=shards, start=False, **options) as cluster:
+        for node in cluster.nodes:
+            node.variables["PYTHONPATH"] = os.pathsep.join([str(directory), str(ROOT)])
+        cluster.start()
+        yield cluster
+
+
 def leaders(cluster: TestCluster) -> set[str]:
     return set(cluster.leaders().values())
 
 
 def test_leaders_follow_the_clients_and_return(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, nodes=3, shards=3) as cluster:
+    with sensitive_cluster(tmp_path, shards=3) as cluster:
         spread = {"n1", "n2", "n3"}
         wait_until(lambda: leaders(cluster) == spread, "each node leads a shard")
         ports = [cluster[name].port for name in ("n1", "n2", "n3")]
@@ -88,21 +93,21 @@ def test_leaders_follow_the_clients_and_return(tmp_path: Path) -> None:
 
 
 def test_clients_that_ask_the_leaders_move_none(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, nodes=3, shards=2) as cluster:
+    with sensitive_cluster(tmp_path, shards=2) as cluster:
         wait_until(lambda: leaders(cluster) == {"n1", "n2"}, "n1 and n2 lead")
         ports = [cluster[name].cluster_port for name in ("n1", "n2", "n3")]
         n1, counting = cluster["n1"], Counting()
         n1.kill()
-        wait_until(lambda: "n1" not in leaders(cluster) and None not in leaders(cluster), "others lead")
+        wait_until(lambda: len(cluster.leaders()) == 2, "others lead")
         with counting.going(ports[1:2], cluster_view=True):
+            wait_until(lambda: counting.sums, "the clients write")
             n1.start()
             wait_until(lambda: leaders(cluster) == {"n1", "n2"}, "n1 has its shard again, whoever asks the others")
-            assert counting.is_busy(), "the machine is too slow to say anything"
         assert counting.errors == []
 
 
 def test_leaders_stay_where_they_are_if_that_is_wanted(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, nodes=3, shards=3, CLUSTER_FOLLOW_CLIENTS="no") as cluster:
+    with sensitive_cluster(tmp_path, shards=3, CLUSTER_FOLLOW_CLIENTS="no") as cluster:
         spread = {"n1", "n2", "n3"}
         wait_until(lambda: leaders(cluster) == spread, "each node leads a shard")
         port = cluster["n2"].port
