@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple, NoReturn, Protocol
 import structlog
 from lupa import lua51
 
-from respkv import REDIS_VERSION
+from respkv import REDIS_VERSION, reply_limit
 from respkv.reply import Reply, RespError
 from respkv.scripting import Ended
 from respkv.scripting.binary import BIT, STRUCT, pack_number, unpack_number
@@ -181,6 +181,8 @@ class Engine:
             b"why": self._last_error,
             b"exchange": self._exchange,
             b"bind": guarded(self._bind),
+            b"reply_bytes_max": reply_limit.REPLY_BYTES_MAX,
+            b"element_bytes": reply_limit.ELEMENT_BYTES,
             b"limit_bytes": self._memory.limit_bytes,
             b"hand_on": guarded(self._hand_on),
             b"pack_number": guarded(pack_number),
@@ -302,8 +304,10 @@ class Engine:
         raise ended
 
     def _reply(self, found: tuple[Any, ...], name: bytes) -> Reply:
-        """`reply` in the prelude tells what comes."""
+        """`reply` in the prelude tells what comes. Raises `Ended` if the reply exceeds the reply size limit."""
         kind = found[1]
+        if kind == b"too large":
+            raise Ended(reply_limit.too_large())
         if kind == b"error":
             text, is_counted, source, line = found[2:]
             if source:

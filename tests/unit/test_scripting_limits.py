@@ -76,7 +76,6 @@ TOO_LARGE = {
     "in an error handler": "xpcall(error, function() return redis.call('strings') end) return 1",
     "reply with shared tables": "local t = {} for i = 1, 60 do t = {t, t} end return t",
     "reply with cycles": "local t = {} t[1], t[2] = t, t return t",
-    "reply with a shared string": MEGABYTE + "local t = {} for i = 1, 1e4 do t[i] = s end return t",
 }
 
 
@@ -117,6 +116,12 @@ def test_a_call_with_almost_no_memory_left_ends(engine: Engine, call: str) -> No
     for bound in (LIMIT_BYTES, LIMIT_BYTES * 3 // 2):
         for distance in (0, 30, 60, 100, 200, 400, 1_000, 4_000):
             run(engine, script, b"%d" % (base_bytes + bound - distance))
+
+
+@pytest.mark.parametrize("element", ["s", "{ok = s}", "{err = s}", "{verbatim_string = {format = 'txt', string = s}}"])
+def test_a_reply_that_repeats_a_string_is_refused_before_it_is_copied(engine: Engine, element: str) -> None:
+    with pytest.raises(Ended, match="reply exceeds maximum allowed size"):
+        run(engine, MEGABYTE + f"local t = {{}} for i = 1, 1e3 do t[i] = {element} end return t")
 
 
 def test_arguments_may_exceed_the_memory_limit(engine: Engine) -> None:
@@ -199,6 +204,7 @@ local cache = {}
 redis.register_function('hoard', function() while true do cache[#cache + 1] = string.rep('x', 1e7) .. #cache end end)
 redis.register_function('work', function() return #cjson.encode(string.rep('y', 1e6)) + #cache end)
 """
+REPEAT = b"redis.call('INCR', 'n') local s, t = string.rep('x', 1e6), {} for i = 1, 1e4 do t[i] = s end return t"
 PACK = b"redis.call('INCR', 'n') local s = string.rep('x', 5e7) return #struct.pack('c0c0c0c0c0', s, s, s, s, s)"
 
 
@@ -209,7 +215,8 @@ def test_a_node_keeps_serving_after_scripts_run_out_of_memory(tmp_path: Path, no
         with Wire((cluster.followers(0) or [leader])[0].port) as wire:
             assert wire([b"FUNCTION", b"LOAD", LIBRARY]) == b"lib"
             assert str(wire([b"EVAL", PACK, b"0"])) == NO_MEMORY
-            assert wire([b"EVAL", b"return redis.call('INCR', 'n')", b"0"]) == 2
+            assert str(wire([b"EVAL", REPEAT, b"0"])).startswith("ERR reply exceeds maximum allowed size")
+            assert wire([b"EVAL", b"return redis.call('INCR', 'n')", b"0"]) == 2  # only PACK's write is kept
             assert str(wire("FCALL hoard 0")) == NO_MEMORY
             assert wire("FCALL work 0") == 1_000_002
         assert leader.stop() == 0
