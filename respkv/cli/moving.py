@@ -250,7 +250,9 @@ def run_export_to_stream(url: str) -> int:
 def _export(output: BinaryIO, url: str, name: str) -> int:
     os.nice(_NICE)
     with progress(f"writing {name}") as seen:
-        count = write_backup(address_of(url), output, seen)
+        count = write_backup(
+            address_of(url), output, seen, lambda text: print(f"respkv: warning: {text}", file=sys.stderr)
+        )
     output.flush()
     return count
 

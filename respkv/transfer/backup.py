@@ -9,6 +9,7 @@ from __future__ import annotations
 import shutil
 import tempfile
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +20,10 @@ from respkv.client import Address, ClientError
 from respkv.commands.context import Context
 from respkv.commands.table import COMMANDS
 from respkv.disk import naming
+from respkv.keyspace.collections.streams import StreamValue
+from respkv.keyspace.db import Db
+from respkv.keyspace.rdb import streams
+from respkv.keyspace.rdb.packed import UNPORTABLE_ITEM_BYTES
 from respkv.keyspace.system import DATABASES_MAX, LAYOUT
 from respkv.overview import find_leaders, gather
 from respkv.shard.machine import Machine
@@ -87,7 +92,7 @@ class _Leaders:
         return {shard: found[name] for shard, name in leaders.items() if name is not None}
 
 
-def write_backup(first: Address, output: BinaryIO, seen: Seen) -> int:
+def write_backup(first: Address, output: BinaryIO, seen: Seen, warn: Callable[[str], None]) -> int:
     """Writes what all shards of the cluster have that the node at `first` belongs to; returns how many keys. If a
     leader is lost the next one is asked. Raises ClientError and OSError."""
     writer, count, leaders = Writer(_Steady(output)), 0, _Leaders(first)
@@ -97,7 +102,7 @@ def write_backup(first: Address, output: BinaryIO, seen: Seen) -> int:
             with naming(tempfile.gettempdir()):
                 _fetch_from_leader(shard, leaders, path, seen)
             with Bitcask(path, **LAYOUT) as cask:
-                count += _write_shard(Machine(cask), writer, seen, has_libraries=shard == 0)
+                count += _write_shard(Machine(cask), writer, seen, warn, has_libraries=shard == 0)
     writer.close()
     return count
 
@@ -132,7 +137,9 @@ def _fetch(shard: int, address: Address, path: Path, seen: Seen) -> None:
         node.call("BACKUP", "END")
 
 
-def _write_shard(machine: Machine, writer: Writer, seen: Seen, *, has_libraries: bool) -> int:
+def _write_shard(
+    machine: Machine, writer: Writer, seen: Seen, warn: Callable[[str], None], *, has_libraries: bool
+) -> int:
     context, count = Context(), 0
     context.scripts = machine.scripts
     machine.db.now_ms = machine.time.now_ms()
@@ -145,8 +152,21 @@ def _write_shard(machine: Machine, writer: Writer, seen: Seen, *, has_libraries:
     for number in range(DATABASES_MAX):
         db = machine.db.database(number)
         for name in sorted(db.keys, key=db.place_of):
-            writer.add(number, name, db.expire_at_ms(name), dump(db, [b"DUMP", name], context))
+            payload = dump(db, [b"DUMP", name], context)
+            writer.add(number, name, db.expire_at_ms(name), payload)
+            if payload[0] == streams.CODE and _has_unportable_item(db, name):
+                warn(
+                    f"stream {name!r} in database {number} has a field or value that Redis 8.8 and Valkey 9.1 cannot "
+                    "read from this file; respkv and Redis 7.0 can. To move it there, copy it with XRANGE and XADD"
+                )
             count += 1
             if count % 1000 == 0:
                 seen(total + 2 * count, _FETCHED_PART * total)
     return count
+
+
+def _has_unportable_item(db: Db, name: bytes) -> bool:
+    """Whether a stream has an item that Redis versions encode differently (see `respkv.keyspace.rdb.packed`)."""
+    stream = db.collection(StreamValue, name)
+    assert stream is not None
+    return any(not UNPORTABLE_ITEM_BYTES.isdisjoint(map(len, entry.fields)) for entry in stream.entries())

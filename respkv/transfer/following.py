@@ -25,6 +25,7 @@ from respkv.cluster.slots import slot_of
 from respkv.transfer.deadlines import NEVER, Deadlines
 from respkv.transfer.files import Key, Library
 from respkv.transfer.pieces import restoring
+from respkv.transfer.protocol import interpreting
 from respkv.transfer.replication import START_AGAIN, Replication, Write
 from respkv.transfer.rewriting import is_replayable, keys_of, other_databases
 from respkv.transfer.source import KeyState, Redirect, is_transient, read_keys, unknown_master
@@ -149,12 +150,15 @@ class Following:
             self.write_count += 1
             if write.end > master.copied_until:
                 master.copied.clear()
-            self._use_databases([write.database, *other_databases(write.command)])
-            if not (keys := keys_of(write.command)):
+            with interpreting(write.command):
+                self._use_databases([write.database, *other_databases(write.command)])
+                keys = keys_of(write.command)
+                step = self._plan(master, write, keys, now_ms) if keys else None
+            if not keys:
                 self._execute(steps)
                 self._execute_keyless(master, write)
                 return
-            if step := self._plan(master, write, keys, now_ms):
+            if step:
                 steps.append(step)
             if len(steps) >= _BATCH_WRITES or write.end - start >= _BATCH_BYTES:
                 break

@@ -19,12 +19,21 @@ import hiredis
 from respkv.client import READ_BYTES, Address, Client, ClientError, parse_info
 from respkv.disk import naming
 from respkv.transfer.files import stream_database
+from respkv.transfer.protocol import (
+    LINE_BYTES_MAX,
+    MARK_BYTES,
+    BadReplication,
+    CommandStream,
+    Resync,
+    interpreting,
+    parse_resync,
+    parse_snapshot_header,
+)
 from respkv.transfer.rewriting import for_client
 
 TIMEOUT_S: Final = 60.0
 _ACK_EVERY_S: Final = 1.0
 _RETRY_S: Final = 1.0
-_MARK_BYTES: Final = 40
 _VERSION: Final = "9.1.0"  # of the Valkey whose files are understood
 _KEPT_BYTES: Final = 64 << 20  # of writes that were used, before their file is emptied
 
@@ -61,6 +70,8 @@ class _Link(Client):
                 self._data = rest
                 if line.strip():
                     return line.strip()
+            elif len(line) > LINE_BYTES_MAX:
+                raise BadReplication("a line that does not end", line)
             else:
                 self._data += self._receive()
 
@@ -89,17 +100,17 @@ class _Link(Client):
             raise ClientError("the server closed the connection")
         return data
 
-    def begin(self, replication: bytes, offset: int) -> bytes:
-        """Asks for what follows `offset`; the first line of the answer. Raises ClientError."""
+    def begin(self, replication: bytes, offset: int) -> Resync:
+        """Requests the stream from `offset` on. Raises ClientError."""
         self.call("REPLCONF", "capa", "eof", "capa", "psync2")
         with suppress(ClientError):  # Redis does not ask for it
             self.call("REPLCONF", "version", _VERSION)
         self.send("PSYNC", replication, b"%d" % offset)
         answer = self.line()
-        if answer[:1] != b"+":
+        if answer[:1] == b"-":
             text = answer[1:].decode(errors="replace")
             raise ClientError(text, text.partition(" ")[0])
-        return answer
+        return parse_resync(answer)
 
     def send(self, *command: Any) -> None:
         try:
@@ -120,8 +131,10 @@ class Replication:
         self.address = address
         self.failure = ""  # why nothing more will come
         self._link = _Link(address)
-        _, replication, offset = self._link.begin(b"?", -1).split()
-        self.id, self._offset = replication, int(offset)
+        self.id, offset = self._link.begin(b"?", -1)
+        if offset is None:
+            raise BadReplication("no snapshot", b"+CONTINUE")
+        self._offset = offset
         self.given = self._offset  # the offset up to which `writes` has yielded the stream
         self.snapshot: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - it lasts as long as this
         try:
@@ -130,7 +143,7 @@ class Replication:
         except ClientError as error:
             raise ClientError(f"{address} has not sent all of its data: {error}; {START_AGAIN}") from None
         self._database = stream_database(self.snapshot)
-        self._reader = hiredis.Reader()
+        self._reader = CommandStream()
         self._taken = 0  # bytes of the stream's file that the reader has
         self._stream: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115
         self._changing = threading.Lock()  # of the stream, and how much has come
@@ -139,21 +152,21 @@ class Replication:
         threading.Thread(target=self._follow, daemon=True).start()
 
     def _receive_snapshot(self) -> None:
-        head = self._link.line()
-        if not head.startswith(b"$EOF:"):
-            left = int(head[1:])
+        header = parse_snapshot_header(self._link.line())
+        if isinstance(header, int):
+            left = header
             while left:
                 data = self._link.some(left)
                 left -= len(data)
                 self.snapshot.write(data)
             self.snapshot.flush()
             return
-        mark, tail = head[5:], b""
+        mark, tail = header, b""
         while tail != mark:  # nothing comes behind it before the first ACK
             data = self._link.some(READ_BYTES)
             self.snapshot.write(data)
-            tail = (tail + data)[-_MARK_BYTES:]
-        self.snapshot.truncate(self.snapshot.tell() - _MARK_BYTES)
+            tail = (tail + data)[-MARK_BYTES:]
+        self.snapshot.truncate(self.snapshot.tell() - MARK_BYTES)
         self.snapshot.flush()
 
     def _follow(self) -> None:
@@ -203,13 +216,16 @@ class Replication:
             wait_s = _RETRY_S
             try:
                 self._link = _Link(self.address)
-                answer, *words = self._link.begin(self.id, self._end() + 1).split()
+                resync = self._link.begin(self.id, self._end() + 1)
+            except BadReplication as error:
+                self._fail(str(error))
+                return
             except ClientError:
                 continue
-            if answer == b"+CONTINUE":
-                self.id = words[0] if words else self.id  # a new one after a restart
+            if resync.offset is None:
+                self.id = resync.id or self.id  # a new one after a restart
             else:
-                self._fail(_KEPT_TOO_LITTLE if words[0] == self.id else _RESTARTED)
+                self._fail(_KEPT_TOO_LITTLE if resync.id == self.id else _RESTARTED)
             return
 
     def written(self) -> int:
@@ -222,12 +238,14 @@ class Replication:
         stream has ended for good."""
         failure, start = self.failure, self.given
         while True:
-            while (command := self._reader.gets()) is not False:
-                self.given += len(hiredis.pack_command(tuple(command)))  # a master encodes it in the same way
-                if command[0].upper() == b"SELECT":
-                    self._database = int(command[1])
-                elif write := for_client(command):
-                    yield Write(self._database, write, self.given)
+            while parsed := self._reader.take():
+                command, size = parsed
+                self.given += size
+                with interpreting(command):
+                    if command[0].upper() == b"SELECT":
+                        self._database = int(command[1])
+                    elif write := for_client(command):
+                        yield Write(self._database, write, self.given)
             if not (data := self._take()):
                 break
             self._reader.feed(data)

@@ -155,8 +155,16 @@ def test_export_keeps_the_files_of_one_shard_at_a_time(
     def note_shards(_done: int, _total: int) -> None:
         kept.add(tuple(path.name for path in tmp_path.glob("respkv-backup-*/*")))
 
-    assert write_backup(Address("127.0.0.1", single.port), io.BytesIO(), note_shards) == 50
+    assert write_backup(Address("127.0.0.1", single.port), io.BytesIO(), note_shards, pytest.fail) == 50
     assert kept == {("0",), ("1",), ("2",)}
+
+
+def test_export_warns_of_a_stream_that_newer_servers_cannot_read(single: NodeProcess) -> None:
+    for size in (16377, 16378, 16379):
+        single.call("XADD", f"stream{size}", "*", "f", "x" * size)
+    warnings: list[str] = []
+    assert write_backup(Address("127.0.0.1", single.port), io.BytesIO(), lambda *_: None, warnings.append) == 3
+    assert ["stream16378" in warning for warning in warnings] == [True]
 
 
 # --- the flush log

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
-from tests.fuzz import clients, files, peers, rdb
+from tests.fuzz import clients, files, peers, rdb, replication
 
 Target = Callable[[Random], None]
 
@@ -30,11 +30,19 @@ TARGETS: Final[dict[str, Target]] = {
         rdb.restored_values,
         rdb.function_payloads,
         rdb.rdb_files,
+        replication.replication_streams,
     )
 }
 
 # Cases of each in `make test`: one to four seconds of CPU for a target.
-CASES: Final = {"messages_of_a_peer": 150, "data_files": 250, "journals": 250, "identities": 250}
+CASES: Final = {
+    "messages_of_a_peer": 150,
+    "data_files": 250,
+    "journals": 250,
+    "identities": 250,
+    "restored_values": 250,
+    "replication_streams": 250,
+}
 CASES_OTHERWISE: Final = 600
 MEMORY_BYTES_MAX: Final = 24 << 20  # one case, on top of what the process had
 HANG_S: Final = 60

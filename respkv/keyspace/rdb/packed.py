@@ -35,6 +35,8 @@ _LISTPACK_INTEGERS: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}  # code to byte
 _ZIPLIST_INTEGERS: Final = {0xC0: 2, 0xD0: 4, 0xE0: 8, 0xF0: 3, 0xFE: 1}
 _LONG_ENTRY: Final = 254  # a ziplist has the length of such an entry behind this byte
 _PADDED_LENGTHS: Final = frozenset((1 << bits) - 1 for bits in (14, 21, 28))
+UNPORTABLE_ITEM_BYTES: Final = frozenset(length - 5 for length in _PADDED_LENGTHS)
+"""The lengths of the strings whose listpack entries have two encodings."""
 _ZIPMAP_MANY: Final = 254
 _ZIPMAP_LONG: Final = 254
 

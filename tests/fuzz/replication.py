@@ -1,0 +1,116 @@
+"""What the source of an import may send: the reply to PSYNC, the snapshot and the replication stream.
+
+The import's own classes run against a scripted socket and a target that discards commands. Nothing uses the network.
+"""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from collections import deque
+from collections.abc import Iterable
+from contextlib import ExitStack, suppress
+from random import Random
+from typing import Any
+from unittest import mock
+
+from respkv.client import Address, ClientError
+from respkv.resp.encoder import encode_commands
+from respkv.transfer.files import FileError
+from respkv.transfer.following import Following
+from respkv.transfer.replication import Replication
+from tests.fuzz.clients import ARGUMENTS, WORDS
+from tests.fuzz.rdb import rdb_file
+from tests.fuzz.source import cut, mutate
+
+HANG_S = 30
+MARK = b"m" * 40
+OFFSET = 100
+WRITES = [
+    line.encode().split()
+    for line in (
+        *("SELECT 1", "PING", "MULTI", "EXEC", "REPLCONF GETACK *", "CLUSTER SYNCSLOTS CONF", "FLUSHDB", "SWAPDB 0 1"),
+        *("SET k v", "SET k a=(b)+|%~>*9999999 PXAT 9999999999999", "DEL k l", "PEXPIREAT k 9999999999999"),
+        *("MOVE k 2", "COPY k l DB 3", "RENAME k l", "RESTORE k 0 payload ABSTTL", "LMPOP 1 k LEFT", "MSETEX 1 k v"),
+        *("XADD s MAXLEN ~ 5 LIMIT 9 1-1 f v", "XTRIM s MINID = 5", "HSET h f v", "HDEL h f", "FUNCTION DELETE a"),
+        *("HPEXPIREAT h 9999999999999 FIELDS 1 f", "HSETEX h PXAT 9999999999999 FIELDS 1 f v"),
+    )
+]
+
+
+class ScriptedSocket:
+    """Accepts both REPLCONF commands, returns `chunks` one by one, and is then closed by its peer."""
+
+    def __init__(self, chunks: Iterable[bytes]) -> None:
+        self._chunks = deque((b"+OK\r\n", b"+OK\r\n", *filter(None, chunks)))
+
+    def recv(self, _size: int) -> bytes:
+        return self._chunks.popleft() if self._chunks else b""
+
+    def sendall(self, _data: bytes) -> None: ...
+
+    def settimeout(self, _seconds: float) -> None: ...
+
+    def close(self) -> None: ...
+
+
+def _command(rng: Random, *, is_valid: bool) -> list[bytes]:
+    command = list(rng.choice(WRITES))
+    if not is_valid and rng.randrange(2):
+        at = rng.randrange(1, len(command) + 1)
+        command[at : at + rng.choice((1, 9))] = rng.choice(([], [rng.choice(ARGUMENTS)]))
+    return command
+
+
+def replication_streams(rng: Random) -> None:
+    """A valid stream is consumed up to its exact end. Any other ends the import with an error, and never hangs it."""
+    broken = rng.choice(("nothing", "resync", "header", "snapshot", "stream", "commands", "commands", "reconnect"))
+
+    def sent(part: str, data: bytes) -> list[bytes]:
+        data = mutate(rng, data, WORDS) if part == broken else data
+        return [data] if part == "snapshot" else cut(rng, data)
+
+    snapshot, has_mark = rdb_file(rng), rng.randrange(2)
+    stream = encode_commands([_command(rng, is_valid=broken != "commands") for _ in range(rng.randrange(1, 6))])
+    first = [
+        *sent("resync", b"\n+FULLRESYNC id %d\r\n" % OFFSET),
+        *sent("header", b"\n$EOF:%b\r\n" % MARK if has_mark else b"$%d\r\n" % len(snapshot)),
+        *sent("snapshot", snapshot + MARK * has_mark),
+        *sent("stream", stream),
+    ]
+    links = [first, sent("reconnect", b"+CONTINUE new\r\n"), [b"+FULLRESYNC other 0\r\n"]]
+    temporary_file = tempfile.TemporaryFile
+    with (
+        ExitStack() as files,  # the import leaves its temporary files open until the process ends
+        mock.patch("tempfile.TemporaryFile", side_effect=lambda: files.enter_context(temporary_file())),
+        mock.patch("respkv.client.connect", side_effect=map(ScriptedSocket, links)),
+        mock.patch("respkv.transfer.replication._RETRY_S", 0),
+        suppress(ClientError, FileError),
+    ):
+        source = Replication(Address("source.invalid", 0))
+        try:
+            _replay(source)
+        finally:
+            source.close()
+            assert broken != "nothing" or source.given == OFFSET + len(stream)
+        return
+    assert broken != "nothing"
+
+
+def _replay(source: Replication) -> None:
+    """Waits until the source has sent everything, then replays its writes until the import reports the end."""
+    deadline = time.monotonic() + HANG_S
+    while not source.failure:
+        assert time.monotonic() < deadline, "the thread that receives the stream has died"
+        time.sleep(0.0005)
+    target: Any = mock.Mock(**{"now_ms.return_value": 0, "take_rejected.return_value": []})
+    with mock.patch("respkv.transfer.following.Target", return_value=target):
+        following = Following([], master_count=1)
+        following.add_master(source)
+        with (
+            mock.patch.object(following, "_copy", side_effect=lambda _keys: following._stale.clear()),
+            suppress(ClientError),
+        ):
+            while True:
+                following.advance()
+                assert time.monotonic() < deadline, "the end of the stream is not reported"
