@@ -69,7 +69,7 @@ def test_a_node_is_not_ready_while_it_starts_or_stops(monkeypatch: pytest.Monkey
 
 def test_a_follower_stays_ready_for_an_election_and_no_longer(monkeypatch: pytest.MonkeyPatch) -> None:
     node = Node(monkeypatch)
-    assert node.problem_after(0) is None
+    assert node.readiness.problem() is None  # this counts as evidence even without a tick
     node.group.elections.prevotes = (2, set())  # the leader is silent, although its link is up
     assert node.problem_after(GRACE_S / 2) is None
     assert node.problem_after(GRACE_S / 2) == "no contact with a leader of shard 0"

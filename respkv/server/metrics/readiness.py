@@ -60,7 +60,9 @@ class _LeaderContact(Nobody):
     def problem(self, now: float) -> str | None:
         if reason := self._check_links():
             return reason
-        if self._replica_has_leader() or now - self._seen_at < GRACE_TIMEOUTS * self._timeout_s:
+        if self._replica_has_leader():
+            self._seen_at = now
+        if now - self._seen_at < GRACE_TIMEOUTS * self._timeout_s:
             return None
         return f"no contact with a leader of shard {self._shard.id}"
 
