@@ -16,10 +16,11 @@ from threading import Event
 from typing import IO, BinaryIO, Final
 
 from respkv.cli.status import address_of, human_bytes
-from respkv.cli.words import counted, progress
+from respkv.cli.words import complain, counted, progress
 from respkv.client import Address, Client, ClientError
 from respkv.config import ConfigError
 from respkv.disk import naming
+from respkv.printable import printable
 from respkv.transfer.backup import write_backup
 from respkv.transfer.comparing import differences
 from respkv.transfer.copying import copy_file
@@ -81,7 +82,7 @@ def _failed(error: Exception) -> int:
     text = str(error)
     if text.startswith("BUSYKEY") or "already exists (FUNCTION" in text:
         text += "; --replace overwrites what is there"
-    print(f"respkv: {text}", file=sys.stderr)
+    complain(text)
     return 1
 
 
@@ -204,7 +205,7 @@ def _missing(following: Following, replications: list[Replication], masters: dic
     except ClientError as error:
         if not is_transient(error):
             raise
-        return str(error)
+        return printable(error)
     if following.stale_count:
         return f"{counted(following.stale_count, 'key')} missing: {following.copy_error}"
     return f"{human_bytes(missing)} missing" if missing else "nothing is missing"
@@ -231,7 +232,7 @@ def run_export(path: Path, url: str) -> int:
         return _failed(error)
     finally:
         unfinished.unlink(missing_ok=True)
-    print(f"{counted(count, 'key')} written to {path}")
+    print(f"{counted(count, 'key')} written to {printable(path)}")
     return 0
 
 
@@ -250,9 +251,7 @@ def run_export_to_stream(url: str) -> int:
 def _export(output: BinaryIO, url: str, name: str) -> int:
     os.nice(_NICE)
     with progress(f"writing {name}") as seen:
-        count = write_backup(
-            address_of(url), output, seen, lambda text: print(f"respkv: warning: {text}", file=sys.stderr)
-        )
+        count = write_backup(address_of(url), output, seen, lambda text: complain(f"warning: {text}"))
     output.flush()
     return count
 
@@ -269,7 +268,7 @@ def run_compare(source: str, url: str) -> int:
                 for database, name, reason in differences(old, new, seen):
                     count += 1
                     if count <= _DIFFERENCES_SHOWN:
-                        print(f"{name.decode(errors='backslashreplace')} (database {database}): {reason}")
+                        print(f"{printable(name)} (database {database}): {printable(reason)}")
     except ClientError as error:
         return _failed(error)
     print(f"{counted(count, 'key')} differ{'s' if count == 1 else ''}" if count else "no difference")

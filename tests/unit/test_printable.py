@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from respkv import overview
+from respkv import Server, overview
 from respkv.cli import main, status
 from respkv.overview import NodeStatus
 from respkv.printable import printable
@@ -29,6 +29,13 @@ def test_tables_show_text_literally(
         monkeypatch.setattr(module, "gather", lambda *_: nodes)
     main(command.split())
     assert capsys.readouterr().out.count(SHOWN) == count
+
+
+def test_compare_shows_keys_literally(capsys: pytest.CaptureFixture[str]) -> None:
+    with Server() as old, Server() as new, old.client() as client:
+        client.set(TEXT, 1)
+        assert main(["compare", old.url, "--url", new.url]) == 1
+        assert f"{SHOWN} (database 0)" in capsys.readouterr().out
 
 
 def test_errors_show_text_literally(capsys: pytest.CaptureFixture[str]) -> None:
