@@ -90,6 +90,13 @@ def check_size(size: int) -> None:
         raise too_large()
 
 
+def check_readable(strings: Collection[bytes]) -> None:
+    """Raises RespError if `strings`, which are stored and read as a unit, could never be returned in a reply."""
+    bytes_max = REPLY_BYTES_MAX - REPLY_BYTES_MAX // 1024  # the rest is for the key and the enclosing arrays
+    if sum(map(len, strings)) + ELEMENT_BYTES * len(strings) > bytes_max:
+        raise errors.generic(f"entry exceeds maximum allowed size ({bytes_max >> 20} MiB), split it into several")
+
+
 def is_large(size: int) -> bool:
     """Whether a reply of `size` bytes has to be checked against its client's undelivered replies."""
     return size > LARGE_REPLY_BYTES

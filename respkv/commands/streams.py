@@ -17,7 +17,7 @@ from respkv.keyspace.collections.streams import ID_MAX, Entry, StreamValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import STREAM
 from respkv.reply import NULL_ARRAY, OK, PairMap, Reply
-from respkv.reply_limit import ELEMENT_BYTES, Meter
+from respkv.reply_limit import ELEMENT_BYTES, Meter, check_readable
 
 _PARTS_MAX: Final = 100
 _ENTRY_BYTES: Final = 3 * ELEMENT_BYTES  # an entry in a reply: its array, its id and the array of its fields
@@ -158,6 +158,7 @@ def xadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     fields = args[at + 1 :]
     if not fields or len(fields) % 2:
         raise errors.arity("xadd")
+    check_readable(fields)
     if new_id == (0, 0):
         raise errors.generic("The ID specified in XADD must be greater than 0-0")
     if must_exist and not db.exists(args[1]):

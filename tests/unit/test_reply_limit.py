@@ -153,6 +153,12 @@ def test_a_script_may_handle_a_refused_read(leader: Leader) -> None:
     assert leader("EXISTS string") == [0]
 
 
+def test_a_stream_entry_that_could_not_be_read_is_not_stored(leader: Leader) -> None:
+    added, refused = leader(*["XADD new *" + f" f {VALUE}" * count for count in (9, 10)])
+    assert refused.text.startswith("ERR entry exceeds maximum allowed size")
+    assert [entry[0] for entry in leader.read([b"XRANGE", b"new", b"-", b"+"])] == [added]
+
+
 class Sender(Nobody):
     def __init__(self, name: str) -> None:
         super().__init__()
