@@ -124,8 +124,10 @@ class Recorder:
                     written += [(key, _record(key)) for key in _written_by(args)]
                     replies.append(len(self.ops) + len(written))
                     if self.is_slow and may_stop(len(replies)):
-                        return SimpleNamespace(replies=replies, changes=_Written(written), slow=(), served=())
-        return SimpleNamespace(replies=replies, changes=_Written(written), slow=(), served=())
+                        return SimpleNamespace(
+                            replies=replies, changes=_Written(written), slow=(), served=(), script_flushes=()
+                        )
+        return SimpleNamespace(replies=replies, changes=_Written(written), slow=(), served=(), script_flushes=())
 
     def apply(self, index: int, term: int, now_ms: int, columns: Columns, result: Any = None) -> None:
         self.ops += columns.keys
