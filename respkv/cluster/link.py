@@ -178,6 +178,8 @@ class Link(asyncio.Protocol):
     def _deliver(self, message: Any) -> None:
         if type(message) is not list or not message or type(message[0]) is not int:
             raise BadMessage("not a message")
+        if self.is_blocked and message[0] != PING:
+            self._peers.pinged(self, None)  # a claim comes first, so a peer that has not sent one has none
         if message[0] == PING:
             self._peers.counts.received_pings += 1
             if len(message) > 1:
