@@ -507,6 +507,7 @@ class Node:
         for connection in list(self.server.clients.values()):
             connection.close_when_answered()
         await self._wait_while(self._busy, end)
+        self._vetting.stopping()
         await self.peers.leave()
         await self._wait_while(self._owes, end)
         for task in self._tasks:

@@ -183,6 +183,12 @@ class Vetting:
         self._conflict(name, reason, counts_against_us=True)
         self.review()
 
+    def stopping(self) -> None:
+        """Begins one more run before an orderly stop, so that a snapshot of the running node is an old copy too."""
+        if self._others and self.state is State.MEMBER:
+            self._begin_run(self.manifest)
+            self._present()
+
     def review(self) -> None:
         """Acts on the current claims. To be called about once a second too, as this node's own claim can change."""
         if self.state is State.COPY:

@@ -97,6 +97,10 @@ def test_wrong_directories_are_refused_while_the_other_nodes_serve(tmp_path: Pat
         of_n2 = save(n2.directory, tmp_path / "of-n2")
         cluster.start()
         wait_identified(cluster)
+        n3.freeze()
+        snapshot = save(n3.directory, tmp_path / "snapshot")
+        n3.thaw()
+        wait_until(lambda: n3.info()["peers_connected"] == "2", "n3 has its peers")
         assert n3.stop() == 0
         own = save(n3.directory, tmp_path / "own")
         write(n1, "second")
@@ -108,13 +112,17 @@ def test_wrong_directories_are_refused_while_the_other_nodes_serve(tmp_path: Pat
 
         for wrong, cause in (
             (stale, "is an old copy"),
+            (snapshot, "is an old copy"),
             (of_n2, "belongs to node n2, not to n3"),
             (foreign, "different clusters"),
             (tmp_path / "look" / "data", "was last run as a single node"),
         ):
             give(n3, wrong)
-            assert cause in refusal(n3)
-            assert "Its data is unchanged" in refusal(n3)
+            said = refusal(n3)
+            assert cause in said
+            assert "Its data is unchanged" in said
+            if wrong == stale:
+                assert cause in refusal(n3)  # a second attempt does not make it current
             write(n2, "second")
         with single(save(n3.directory, tmp_path / "kept")) as alone:
             assert keys(alone) == {"first", "forked"}
