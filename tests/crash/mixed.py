@@ -1,7 +1,7 @@
 """`python -m tests.crash.mixed [--seed N] [--seeds N] [--seconds S]`: all features at once, on three real nodes.
 
 Clients send random commands (`tests.crash.mixed_commands`) to all nodes, on both ports, pipelined or one at a time.
-Meanwhile an operator changes settings and users, makes disks count as full, transfers leadership and kills scripts.
+Meanwhile other threads change settings and users, make disks count as full, transfer leadership and kill scripts.
 Any reply is acceptable except an internal error. A run fails if a node exits, leaves a client without an answer, logs
 an exception or rejects a peer's message, or if after a round the replicas differ or the cluster does not accept writes.
 
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import re
+import select
 import shutil
 import socket
 import tempfile
@@ -47,7 +48,7 @@ def converse(node: NodeProcess, commands: list[Command], *, cluster_view: bool =
     try:
         with suppress(ConnectionError), node.connect(HANG_S, cluster_view=cluster_view) as connection:
             for data in packed if pause_s else [b"".join(packed)]:
-                connection.sendall(data)
+                _send(connection, data, output)
                 output += _receive_within(connection, pause_s) if pause_s else b""
             while data := connection.recv(1 << 16):
                 output += data
@@ -55,6 +56,21 @@ def converse(node: NodeProcess, commands: list[Command], *, cluster_view: bool =
         raise AssertionError(f"{node.name} hangs after {bytes(output[-300:])!r}:\n{_shown(commands)}") from None
     assert b"internal error" not in output, f"{node.name} answered an internal error:\n{_shown(commands)}"
     return bytes(output)
+
+
+def _send(connection: socket.socket, data: bytes, output: bytearray) -> None:
+    """Sends `data` and reads replies into `output` meanwhile: a node stops reading from a client that does not read."""
+    rest = memoryview(data)
+    while rest:
+        readable, writable, _ = select.select([connection], [connection], [], HANG_S)
+        if writable:
+            rest = rest[connection.send(rest) :]
+        elif not readable:
+            raise TimeoutError
+        elif received := connection.recv(1 << 16):
+            output += received
+        else:
+            raise ConnectionResetError
 
 
 def _receive_within(connection: socket.socket, seconds: float) -> bytes:
@@ -76,24 +92,24 @@ def _administer(node: NodeProcess, *commands: Command) -> bytes:
 
 
 class Workload:
-    """The clients and the operator of one cluster. `counts`: commands sent, and error replies by their code."""
+    """The clients and faults of one cluster. `counts`: commands sent, and error replies by their code."""
 
     def __init__(self, cluster: TestCluster, seed: int) -> None:
         self.counts: Counter[str] = Counter()
         self._cluster = cluster
         ports = [node.port for node in cluster.nodes]
-        self._clients = [Generator(f"{seed}/{number}", ports) for number in range(CLIENTS)]
-        self._operator = Generator(f"{seed}/operator", ports)
+        steps = [self._fill_disk, self._transfer_leadership, self._change_user, self._change_settings]
+        steps += [self._suspend_shard, *[self._client_session] * CLIENTS]
+        self._actors = [(step, Generator(f"{seed}/{number}", ports)) for number, step in enumerate(steps)]
         self._stop = threading.Event()
         self._lock = threading.Lock()
 
     def run_round(self, seconds: float) -> None:
-        """Runs all clients and the operator for `seconds`, and then until each client has its replies."""
+        """Runs all clients and faults for `seconds`, and then until each client has its replies."""
         self._stop.clear()
         _administer(self._cluster.nodes[0], ["FUNCTION", "LOAD", "REPLACE", LIBRARY], *map(_full_access, USERS))
-        with ThreadPoolExecutor(CLIENTS + 1) as pool:
-            running = [pool.submit(self._repeat, self._client_session, generator) for generator in self._clients]
-            running.append(pool.submit(self._repeat, self._inject_fault, self._operator))
+        with ThreadPoolExecutor(len(self._actors)) as pool:
+            running = [pool.submit(self._repeat, *actor) for actor in self._actors]
             until = time.monotonic() + seconds
             try:
                 while wait(running, 0.3, FIRST_EXCEPTION).not_done:
@@ -116,7 +132,7 @@ class Workload:
         node, commands = generator.rng.choice(self._cluster.nodes), generator.session()
         if generator.chance(0.1):  # disconnects with commands in flight
             with suppress(ConnectionError), node.connect(HANG_S) as connection:
-                connection.sendall(b"".join(hiredis.pack_command(tuple(command)) for command in commands))
+                _send(connection, b"".join(hiredis.pack_command(tuple(command)) for command in commands), bytearray())
                 _receive_within(connection, 0.02)
             return
         pause_s = generator.rng.choice((0, 0.02))
@@ -125,22 +141,34 @@ class Workload:
             self.counts["commands"] += len(commands)
             self.counts.update(code.decode() for code in _ERROR_CODE.findall(output))
 
-    def _inject_fault(self, generator: Generator) -> None:
+    def _fill_disk(self, generator: Generator) -> None:
+        """Makes the disk of one leader count as full; each factor refuses another class of writes."""
         rng = generator.rng
-        node, fault = rng.choice(self._cluster.nodes), rng.choice(("disk", "transfer", "user", "config", "config"))
-        if fault == "disk":  # each factor refuses another class of writes
-            headroom = int(shutil.disk_usage(node.directory).free * rng.choice((1.5, 3, 6)))
-            _administer(node, ["CONFIG", "SET", "disk-headroom-bytes", str(headroom)])
-            self._stop.wait(rng.uniform(0.3, 1))
-            restore_settings(node)
-        elif fault == "transfer":
-            _administer(node, ["FAILOVER"])
-        elif fault == "user":
-            user = rng.choice(USERS)
-            _administer(node, ["ACL", "DELUSER", user], [*_full_access(user), rng.choice(("-keys", "-@string"))])
-        else:
-            _administer(node, *(["CONFIG", "SET", *generator.setting()] for _ in range(5)))
-        self._stop.wait(rng.uniform(0, 0.3))
+        node = self._cluster.leader(rng.randrange(self._cluster.shard_count))
+        headroom = int(shutil.disk_usage(node.directory).free * rng.choice((1.5, 3, 6, 6)))
+        for value, seconds in ((str(headroom), 0.7), (default_settings()["disk-headroom-bytes"], rng.uniform(0.5, 2))):
+            _administer(node, ["CONFIG", "SET", "disk-headroom-bytes", value])
+            self._stop.wait(seconds)
+
+    def _transfer_leadership(self, generator: Generator) -> None:
+        self._stop.wait(generator.rng.uniform(0.2, 2))
+        _administer(generator.rng.choice(self._cluster.nodes), ["FAILOVER"])
+
+    def _change_user(self, generator: Generator) -> None:
+        rng = generator.rng
+        self._stop.wait(rng.uniform(0.2, 1))
+        user, rule = rng.choice(USERS), rng.choice(("-keys", "-@string"))
+        _administer(rng.choice(self._cluster.nodes), ["ACL", "DELUSER", user], [*_full_access(user), rule])
+
+    def _change_settings(self, generator: Generator) -> None:
+        for node in self._cluster.nodes:
+            _administer(node, *(["CONFIG", "SET", *generator.setting()] for _ in range(4)))
+        self._stop.wait(0.05)
+
+    def _suspend_shard(self, generator: Generator) -> None:
+        """Keeps a run suspended until `_kill_scripts` ends it."""
+        self._stop.wait(generator.rng.uniform(0.3, 1.5))
+        _administer(generator.rng.choice(self._cluster.nodes), generator.endless_script())
 
     def _kill_scripts(self) -> None:
         for node in self._cluster.nodes:
@@ -165,11 +193,10 @@ def check_nodes(cluster: TestCluster) -> None:
         assert node.running, f"{node.name} exited:\n{log[-4000:]}"
 
 
-def check_recovery(cluster: TestCluster) -> None:
-    """With default settings every node accepts writes to every shard again, and the replicas are equal."""
+def check_recovery(cluster: TestCluster, keys: list[str]) -> None:
+    """With default settings every node accepts writes to `keys`, one of each shard, and the replicas are equal."""
     for node in cluster.nodes:
         restore_settings(node)
-    keys = [cluster.keys_of_shard(shard, 1)[0] for shard in range(cluster.shard_count)]
 
     def accepts_writes(node: NodeProcess) -> bool:
         _administer(node, ["SCRIPT", "KILL"])  # a client that disconnected may have left an endless script
@@ -186,9 +213,10 @@ def run(directory: Path, seed: int, seconds: float) -> Counter[str]:
     shards, replicas = TOPOLOGIES[seed % len(TOPOLOGIES)]
     with running_cluster(directory, shards=shards, replicas=replicas, REQUIREPASS=PASSWORD) as cluster:
         workload, rounds = Workload(cluster, seed), max(1, round(seconds / ROUND_S))
+        keys = [cluster.keys_of_shard(shard, 1)[0] for shard in range(shards)]
         for _ in range(rounds):
             workload.run_round(seconds / rounds)
-            check_recovery(cluster)
+            check_recovery(cluster, keys)
         check_nodes(cluster)
         cluster.stop()
         return workload.counts

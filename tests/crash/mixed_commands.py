@@ -102,9 +102,10 @@ _BY_COMMAND: Final = {
 _DEBUG: Final = ("DIGEST", "RELOAD", "SLEEP 0.01", "OBJECT {a}list0", "DIGEST-VALUE {a}hash0", "POPULATE 50", "HELP")
 
 _POLICIES: Final = [f"{keys}-{order}" for keys in ("allkeys", "volatile") for order in ("lru", "lfu", "random")]
+_CHANGING_EXECUTION: Final = ("maxmemory-policy", "notify-keyspace-events")
 _SETTINGS: Final = {
     "maxmemory-policy": (*_POLICIES, "volatile-ttl", "noeviction"),
-    "maxmemory": ("0", "1", "8kb", "1gb"),
+    "maxmemory": ("0", "0", "1", "8kb", "1gb", "1gb"),
     "notify-keyspace-events": ("", "KEA", "KEAmn", "Ex"),
     "busy-reply-threshold": ("1", "50", "5000"),
     "collection-memory": ("1mb", "25%"),
@@ -174,14 +175,18 @@ class Generator:
         return commands
 
     def setting(self) -> Command:
-        """An option and a value for CONFIG SET; options with an entry in `_SETTINGS` are chosen more often."""
-        name = self.rng.choice(list(_SETTINGS if self.chance(0.6) else default_settings()))
+        """An option and a value for CONFIG SET; those that affect how commands execute are chosen most often."""
+        name = self.rng.choice(self.rng.choice((_CHANGING_EXECUTION, list(_SETTINGS), list(default_settings()))))
         default = default_settings()[name]
         if name in _SETTINGS:
             return [name, self.rng.choice(_SETTINGS[name])]
         if default in ("yes", "no"):
             return [name, self.rng.choice(("yes", "no"))]
         return [name, self.rng.choice((default, "0", "1", "2")) if default.isdigit() else default]
+
+    def endless_script(self) -> Command:
+        """A script that calls one command and then runs until it is killed."""
+        return ["EVAL", ENDLESS_SCRIPT, "1", f"{{{self.rng.choice('ab')}}}string0", *self._nested()]
 
     def command(self, spec: Spec) -> Command:
         """One invocation of `spec`."""
@@ -195,7 +200,7 @@ class Generator:
         self._count = self.rng.choice((1, 1, 2, 3))
         words = [word for argument in syntax.parse(spec.syntax) for word in self._words(spec, argument)]
         if spec.name.startswith(("eval", "fcall")):
-            script = ENDLESS_SCRIPT if spec.name in ("eval", "eval_ro") and self.chance(0.01) else words[0]
+            script = ENDLESS_SCRIPT if spec.name == "eval_ro" and self.chance(0.02) else words[0]
             return [*name, script, "1", self._key(spec), *self._nested()]
         # Waits must stay finite, and addresses must stay those of the nodes under test.
         if words and self.chance(0.08) and "blocking" not in spec.flags and spec.name not in _WAITING + _ADDRESSED:

@@ -38,11 +38,11 @@ class Follower(Gathering):
 def test_a_blocking_command_that_is_refused_gets_the_error_and_the_rest_of_its_batch_runs() -> None:
     follower = Follower()
     follower.blocked.block(None, 0, BRPOP, follower.replies.append)
-    for _ in range(2):  # the blocking command, then its withdrawal
-        follower.write(Nobody(), 0, EVAL)
-        batch = follower.seal()
-        reduce(batch, FULL)
-        batch.applied([None] * len(batch.sinks))
+    follower.seal().fail(FULL)
+    follower.write(Nobody(), 0, EVAL)  # joins the withdrawal of the blocking command
+    batch = follower.seal()
+    reduce(batch, FULL)
+    batch.applied([None] * len(batch.sinks))
     assert follower.replies == [FULL]
     assert not follower.blocked
 

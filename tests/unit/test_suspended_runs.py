@@ -23,10 +23,10 @@ SLOW = "for i = 1, 3e7 do end"
 
 @pytest.mark.parametrize("name", [b"RPUSH", b"SADD", b"ZADD", b"HSET"])
 def test_a_run_abandoned_at_any_suspension_point_leaves_nothing_visible(tmp_path: Path, name: bytes) -> None:
-    """The command makes a small collection large, so that `Db.end` is suspended too."""
-    runs = [Ops([[name, b"key", *(b"%d" % number for number in range(10, 3010))]])]
+    """The command makes a small collection large, so that `Db.end` is suspended too, before it reaches `queue`."""
+    runs = [Ops([[name, b"key", *(b"%d" % number for number in range(10, 3010))], [b"RPUSH", b"queue", b"new"]])]
     with leading(tmp_path) as leader:
-        leader.apply(Ops([[name, b"key", b"1", b"2"]]))
+        leader.apply(Ops([[name, b"key", b"1", b"2"], [b"RPUSH", b"queue", b"old"]]))
         machine, before = leader.machine, leader.read([b"DUMP", b"key"])
         suspender, ticks = machine.suspender, itertools.count()
         for resumptions in itertools.count():
@@ -35,6 +35,7 @@ def test_a_run_abandoned_at_any_suspension_point_leaves_nothing_visible(tmp_path
                 break
             suspender.abandon()
             suspender.now = lambda: 0.0
+            assert machine.read([b"LRANGE", b"queue", b"0", b"-1"]) == [b"old"]
             assert machine.read([b"DUMP", b"key"]) == before
             assert leader("DUMP key") == [before]
         assert resumptions > 1
