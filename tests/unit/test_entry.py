@@ -23,7 +23,7 @@ from respkv.shard.entry import (
     is_entry,
 )
 from respkv.shard.reads import Read
-from respkv.shard.runs import Ops, Puts, count_ops, decode_puts_run, decode_runs, encode_puts_run, encode_runs
+from respkv.shard.runs import Ops, Puts, count_ops, decode_runs, encode_puts_run, encode_runs
 from respkv.storage.batch import CLEAR_FIELD, TOMBSTONE_FIELD
 from respkv.storage.record import CLEAR_RECORD, encode, encode_puts
 
@@ -103,7 +103,7 @@ def test_runs_are_decoded_as_they_were_encoded_also_where_that_was_before(runs: 
     assert decode_runs(encode_runs(runs)) == runs
     wires = [encode_puts_run(run) if isinstance(run, Puts) else run for run in runs]
     assert encode_runs(wires) == encode_runs(runs)
-    assert [decode_puts_run(wire) for wire in wires if isinstance(wire, msgspec.Raw)] == [
+    assert [msgspec.msgpack.decode(wire, type=Puts) for wire in wires if isinstance(wire, msgspec.Raw)] == [
         run for run in runs if isinstance(run, Puts)
     ]
 

@@ -10,6 +10,7 @@ import pytest
 
 from respkv import errors
 from respkv.commands.spread import Spread
+from respkv.commands.table import COMMANDS
 from respkv.reply import LongBulk
 from respkv.server.clients.connection import Connection
 from respkv.server.dispatch.execution import Steps
@@ -92,8 +93,9 @@ def test_replies_in_their_turn_leave_no_bytes_open() -> None:
 def test_what_a_command_that_waits_brings_into_the_log_later_is_open_for_those_behind_it() -> None:
     """A read of MGET or EXEC may have to be answered by an entry, which shows only when the command is under way."""
     connection: Any = SimpleNamespace(waiting=[], session=SimpleNamespace(protocol=2, muted=HEARD))
+    mget = COMMANDS[b"MGET"]
     for make in (
-        lambda burst: Spanning(Call(connection, burst, 0, []), cast("Spread", None), [(0, []), (1, [])]),
+        lambda burst: Spanning(Call(connection, burst, 0, []), mget, cast("Spread", None), [(0, []), (1, [])]),
         lambda burst: type("Waiting", (Steps,), {"run": lambda self: iter(())})(Call(connection, burst, 0, []), burst),
     ):
         burst, proposer = Burst(connection, 0, [b""], [[b"MGET"]]), cast("Any", object())
