@@ -76,8 +76,14 @@ def keys_of(command: Sequence[bytes]) -> Sequence[bytes]:
 
 
 def is_replayable(command: Sequence[bytes]) -> bool:
-    """Whether the command's effect depends only on the keys that it names. SORT also reads the keys that match its
-    patterns, and its order depends on the server's locale."""
+    """Whether the command is certain to repeat its effect, given the same values in the keys that it names.
+
+    SORT also reads the keys that match its patterns, and its order depends on the server. Redis 8.8 replicates a wrong
+    threshold for `MINID ~` with DELREF or ACKED, and replaces the `~` by `=`.
+    """
+    if command[0] in (b"XADD", b"XTRIM"):
+        options = set(map(bytes.upper, command[2:8]))
+        return b"MINID" not in options or options.isdisjoint((b"DELREF", b"ACKED"))
     return command[0] != b"SORT"
 
 

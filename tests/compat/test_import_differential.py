@@ -113,7 +113,10 @@ def assert_same_data(masters: Sequence[Connection], replicas: Sequence[Connectio
     assert not wrong, "\n".join(
         f"{key}\n  replica {expected.get(key)}\n  target  {found.get(key)}" for key in wrong[:5]
     )
-    assert compare(masters[0].url, target.url) == "no difference\n"
+    *reported, summary = compare(masters[0].url, target.url).splitlines()
+    assert "differ" in summary
+    differing = [key for key in original | found if found.get(key) != original.get(key)]
+    assert {line.partition(":")[0] for line in reported} == {f"{key.decode()} (database {db})" for db, key in differing}
 
 
 # --- one master ---

@@ -171,6 +171,14 @@ def test_stream_commands_for_replicas_are_replayed(sources: Sources, target: Con
     assert target("XRANGE", "stream", "-", "+") == source("XRANGE", "stream", "-", "+")
 
 
+def test_a_trim_that_redis_replicates_inexactly_is_repaired(sources: Sources, target: Connection) -> None:
+    source = sources.server("--stream-node-max-entries", 3, program="redis-8")
+    importer = sources.importer(source.url, target.url).following()
+    atomically(source, "XADD stream 1-0 f v", "XADD stream 9-0 f v", "XTRIM stream MINID ~ 5-0 DELREF")
+    importer.finish()
+    assert target("XRANGE", "stream", "-", "+") == source("XRANGE", "stream", "-", "+")
+
+
 def test_flushes_are_followed_and_an_unknown_type_is_an_error(sources: Sources, target: Connection) -> None:
     source = sources.server(program="redis-8")
     importer = sources.importer(source.url, target.url).following()
@@ -225,7 +233,8 @@ def test_compare_ignores_what_a_master_does_not_replicate(sources: Sources, targ
     atomically(source, "XGROUP CREATE s a 0", "XGROUP CREATE s z 0", "XREADGROUP GROUP z alice STREAMS s >")
     atomically(source, "XREADGROUP GROUP z alice STREAMS s 0", "XGROUP CREATECONSUMER s z idle", "PFCOUNT hll")
     atomically(target, "XGROUP CREATE s z 0", "XGROUP CREATE s a 0", "XCLAIM s z alice 0 1-0 2-0 FORCE LASTID 2-0")
-    assert compare(source.url, target.url) == "no difference\n"
+    source("ACL", "SETUSER", "reader", "on", ">secret", "+@read", "+info", "+select", "+cluster|slots", "%R~*")
+    assert compare(f"redis://reader:secret@{source.url}", target.url) == "no difference\n"
 
     atomically(target, "XCLAIM s z bob 0 2-0", "PFADD hll c")
     assert "2 keys differ" in compare(source.url, target.url)
