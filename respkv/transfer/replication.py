@@ -229,9 +229,13 @@ class Replication:
             return
 
     def written(self) -> int:
-        """Up to where the server has written by now, in the same count as `given`. Raises ClientError."""
-        with Client(self.address) as client:
-            return int(parse_info(client.text("INFO", "replication"))["master_repl_offset"])
+        """The server's current replication offset. Raises ClientError, also if that offset belongs to another history
+        than the one that is followed."""
+        with Client(self.address, TIMEOUT_S) as client:
+            info = parse_info(client.text("INFO", "replication"))
+        if self.id.decode() not in (info["master_replid"], info["master_replid2"]):
+            raise ClientError(_RESTARTED)
+        return int(info["master_repl_offset"])
 
     def writes(self) -> Iterator[Write]:
         """Yields the writes that were received and not yet yielded. Raises ClientError, before it yields any, if the

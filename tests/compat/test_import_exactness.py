@@ -140,6 +140,14 @@ def test_a_replica_as_source_keeps_the_selected_database(sources: Sources, targe
     assert target.checked([("GET", "key"), ("SELECT", 3), ("GET", "key")]) == [b"zero", b"OK", b"three"]
 
 
+def test_a_source_with_another_history_is_not_reported_as_complete(sources: Sources, target: Connection) -> None:
+    """As after a restart that the replication link has not noticed yet."""
+    source = sources.server("--enable-debug-command", "yes")
+    importer = sources.importer(source.url, target.url).following()
+    source("DEBUG", "CHANGE-REPL-ID")
+    assert "the old server was restarted" in importer.finish(1)
+
+
 def test_missing_rights_are_named(sources: Sources, target: Connection) -> None:
     source = sources.server()
     source("ACL", "SETUSER", "importer", "on", ">secret", "+psync", "+replconf")
@@ -209,6 +217,21 @@ def test_keys_that_move_between_masters_arrive(sources: Sources, target: Connect
     importer.finish()
     assert target("LRANGE", "{a}list", 0, -1) == first("LRANGE", "{a}list", 0, -1)
     assert target("FCALL", "one", 0) == 1
+
+
+@pytest.mark.parametrize("program", ["redis-8", "valkey"])
+def test_keys_that_move_by_atomic_slot_migration_arrive(sources: Sources, target: Connection, program: str) -> None:
+    new, old = sources.cluster(2, program)
+    old.checked([("RPUSH", "{a}list", 1), ("SET", "{a}unchanged", 1)])
+    importer = sources.importer(old.url, target.url).following()
+    if program == "valkey":
+        old("CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", SLOT, SLOT, "NODE", new("CLUSTER", "MYID"))
+    else:
+        new("CLUSTER", "MIGRATION", "IMPORT", SLOT, SLOT)
+    wait_until(lambda: new("RPUSH", "{a}list", 2), "the new owner", WAIT_S)
+    wait_until(lambda: old("DBSIZE") == 0, "the removal of the keys at the old owner", WAIT_S)
+    importer.finish()
+    assert target.checked([("LRANGE", "{a}list", 0, -1), ("GET", "{a}unchanged")]) == [[b"1", b"2"], b"1"]
 
 
 def test_a_master_that_joins_later_ends_the_import(sources: Sources, target: Connection) -> None:
