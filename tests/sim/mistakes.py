@@ -22,13 +22,14 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 
+def _has_data(node: SimNode) -> bool:
+    has_manifest = node.vetting is not None and bool(node.vetting.manifest.runs)  # a full disk may have prevented it
+    return has_manifest and any(replica.group.log.durable > 1 for replica in node.replicas.values())
+
+
 def _candidates(world: World, rng: random.Random) -> list[SimNode]:
     """The running nodes that have data and their own directory, in random order."""
-    nodes = [
-        node
-        for node in world.up()
-        if node.own_directory is None and any(replica.group.log.durable > 1 for replica in node.replicas.values())
-    ]
+    nodes = [node for node in world.up() if node.own_directory is None and _has_data(node)]
     rng.shuffle(nodes)
     return nodes
 
