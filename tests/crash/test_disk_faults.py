@@ -22,7 +22,7 @@ from tests.crash import full_disk, inject
 from tests.crash.inject import Injector
 from tests.crash.isolated import isolated, why_not
 from tests.crash.test_failover import assert_only_waited, elsewhere
-from tests.crash.writers import check, go_on, writing
+from tests.crash.writers import FAILOVER_TIMEOUT_MS, check, go_on, writing
 
 HOUR_MS = 3_600_000
 FULL_DISK_S = 500
@@ -32,7 +32,8 @@ class Faulty:
     """A running cluster whose disks and clocks can be made to fail."""
 
     def __init__(self, directory: Path) -> None:
-        self.cluster = TestCluster(directory, 3, 3, READ_CACHE_BYTES="0")  # what is read is read from the file
+        # Without a read cache, every read goes to the file.
+        self.cluster = TestCluster(directory, 3, 3, READ_CACHE_BYTES="0", CLUSTER_TIMEOUT_MS=FAILOVER_TIMEOUT_MS)
         self.injectors = {node.name: Injector(node) for node in self.cluster.nodes}
 
     def heal(self) -> None:

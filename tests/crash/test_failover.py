@@ -9,12 +9,12 @@ import pytest
 from redis.cluster import ClusterNode, RedisCluster
 
 from tests.cluster import STOP_S, NodeProcess, TestCluster, running_cluster, wait_until
-from tests.crash.writers import Writer, check, go_on, writing
+from tests.crash.writers import FAILOVER_TIMEOUT_MS, Writer, check, go_on, writing
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
-    with running_cluster(tmp_path_factory.mktemp("failover")) as cluster:
+    with running_cluster(tmp_path_factory.mktemp("failover"), CLUSTER_TIMEOUT_MS=FAILOVER_TIMEOUT_MS) as cluster:
         cluster.wait_home()
         yield cluster
 

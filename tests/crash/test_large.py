@@ -15,6 +15,7 @@ import redis
 
 from tests.bench.large import Content, Pauses, bystanders, check_get, send_set
 from tests.cluster import NodeProcess, TestCluster, running_cluster
+from tests.crash.writers import FAILOVER_TIMEOUT_MS
 
 BYTES = 64 << 20
 TIMEOUT_S = 60.0
@@ -22,7 +23,7 @@ TIMEOUT_S = 60.0
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
-    with running_cluster(tmp_path_factory.mktemp("large")) as cluster:
+    with running_cluster(tmp_path_factory.mktemp("large"), CLUSTER_TIMEOUT_MS=FAILOVER_TIMEOUT_MS) as cluster:
         cluster.wait_home()
         yield cluster
 

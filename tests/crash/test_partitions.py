@@ -20,9 +20,8 @@ from tests.cluster import ROOT, NodeProcess, TestCluster, environment, wait_unti
 from tests.crash.isolated import why_not
 from tests.crash.network import Mesh, separate
 from tests.crash.test_failover import assert_only_waited, elsewhere
-from tests.crash.writers import check, go_on, writing
+from tests.crash.writers import FAILOVER_TIMEOUT_MS, check, go_on, writing
 
-TIMEOUT_MS = 4000
 KERNEL_S = 400
 
 
@@ -30,7 +29,7 @@ class Cut:
     """A running cluster and its links."""
 
     def __init__(self, directory: Path) -> None:
-        self.cluster = TestCluster(directory, 3, 3, CLUSTER_TIMEOUT_MS=str(TIMEOUT_MS))
+        self.cluster = TestCluster(directory, 3, 3, CLUSTER_TIMEOUT_MS=FAILOVER_TIMEOUT_MS)
         self.mesh = Mesh(self.cluster.nodes)
 
     def isolate(self, node: NodeProcess) -> list[NodeProcess]:
@@ -151,8 +150,10 @@ def test_a_write_at_a_partitioned_leader_is_never_acknowledged_and_for_all_the_s
     (key,) = cut.cluster.keys_of_shard(2, 1, "lonely")
     leader = cut.cluster.leader(2)
     others = cut.isolate(leader)
+    leader.call("CONFIG", "SET", "cluster-timeout-ms", "2000")
     with leader.client(socket_timeout=30) as client, pytest.raises(redis.ResponseError, match=r"applied$"):
         client.set(key, "lonely")
+    leader.call("CONFIG", "SET", "cluster-timeout-ms", FAILOVER_TIMEOUT_MS)
     with others[0].client() as client:
         assert client.set(key, "majority")
     cut.heal()

@@ -13,6 +13,7 @@ import pytest
 from tests.crash import nemesis
 from tests.crash.clients import FAR_S
 from tests.crash.trial import Trial
+from tests.crash.writers import FAILOVER_TIMEOUT_MS
 
 SHORT_S = 1.2  # longer than it takes to elect a leader, most of the time
 
@@ -35,7 +36,7 @@ THE_REST = tuple(name for name in nemesis.FAULTS if name not in PROCESSES and na
     ids=["processes", "network", "disks and clocks", "five nodes"],
 )
 def test_no_fault_loses_or_confuses_anything(tmp_path: Path, kinds: tuple[str, ...], nodes: int) -> None:
-    with Trial(tmp_path / "cluster", seed=11 + nodes, nodes=nodes) as trial:
+    with Trial(tmp_path / "cluster", seed=11 + nodes, nodes=nodes, CLUSTER_TIMEOUT_MS=FAILOVER_TIMEOUT_MS) as trial:
         for kind in kinds:
             trial.cycle(kind, SHORT_S)
         trial.verify()

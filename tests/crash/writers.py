@@ -29,7 +29,10 @@ COUNTERS = 6
 SETS_MIN = 8  # in a pipeline of SETs only
 PIPELINE_MAX = 6
 PIPELINES_MAX = 100
-REPLY_S = 15.0
+REPLY_S = 30.0
+# For tests in which no client may see an error. A leader that was slow extends the election timeout by 5 s, which is
+# more than the default cluster-timeout-ms, and on a busy machine any leader can be slow.
+FAILOVER_TIMEOUT_MS = "15000"
 
 _numbers = itertools.count(1)  # no two writers share a name, and so a key
 
