@@ -335,7 +335,7 @@ Transcript = list[tuple[str, bytes]]
 
 def transcript(port: int, session: str, protocol: int, expected: Transcript | None = None) -> Transcript:
     """What each connection got after each line, as bytes; it is waited for, if it is known what should come."""
-    with Wire(port) as first, Wire(port) as second:
+    with Wire(port) as first, Wire(port) as second, Wire(port) as barrier:
         wires = {"1": first, "2": second}
         for wire in wires.values():
             wire("FLUSHALL")
@@ -345,19 +345,20 @@ def transcript(port: int, session: str, protocol: int, expected: Transcript | No
         for line in session.strip().splitlines():
             name, _, command = line.strip().partition(" ")
             wires[name].send(command)
+            for _ in range(2):  # after two more loop iterations Redis has sent all that the command caused
+                barrier("CONFIG GET port")  # MONITOR does not show administrative commands
             for each in sorted(wires):
                 wanted = len(expected[len(found)][1]) if expected else 0
-                patience_s = 0.3 if each == name and not expected else 0.04
-                found.append((f"{line.strip()} -> {each}", _rest(wires[each], wanted, patience_s)))
+                found.append((f"{line.strip()} -> {each}", _rest(wires[each], wanted)))
     return found
 
 
-def _rest(wire: Wire, wanted: int, patience_s: float) -> bytes:
-    """What comes: `wanted` bytes, or the first within `patience_s`, and then until nothing more does."""
+def _rest(wire: Wire, wanted: int) -> bytes:
+    """Reads `wanted` bytes, and then until the connection is quiet."""
     found = b""
     try:
         while True:
-            wire.socket.settimeout(10 if len(found) < wanted else 0.04 if found else patience_s)
+            wire.socket.settimeout(60 if len(found) < wanted else 0.04)
             data = wire.socket.recv(65536)
             if not data:
                 break
