@@ -110,7 +110,8 @@ class Lines:
                 self._now_served[name] = reply
             return reply
         keys = [prefix_of(database) + key for key in dict.fromkeys(wait.keys)]
-        command = sent_alike(command, from_now_on(db.database(database), words))
+        if is_new:  # a command that is sent again has its stream ids resolved already
+            command = sent_alike(command, from_now_on(db.database(database), words))
         ticket = Ticket(int(arrived_ms), name, command, _TYPES[resolve(words).group], keys, wait.needs_group)
         self._come(ticket)
         self._changes.append((ticket, True))

@@ -1,7 +1,8 @@
-"""Blocking commands in a forwarded batch that the leader refuses because its disk is full."""
+"""Forwarded blocking commands: in a batch that a leader with a full disk refuses, and sent again to a new leader."""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,8 +15,9 @@ from respkv.shard.batches import Gathering, Nobody
 from respkv.shard.blocked import Blocked
 from respkv.shard.lines import BLOCK_OP, WAITING, WITHDRAW_OP
 from respkv.shard.refusal import growth_of, reduce
-from respkv.shard.runs import AS_OP, sent_by
+from respkv.shard.runs import AS_OP, Ops, sent_by
 from respkv.shard.transaction import exec_args
+from tests.unit.one_leader import leading
 
 FULL = errors.misconf("no room")
 BRPOP = [b"BRPOP", b"jobs", b"1"]
@@ -80,3 +82,10 @@ def test_a_waiting_client_times_out_with_nil_while_the_disk_is_full() -> None:
 )
 def test_a_wrapped_command_needs_the_room_of_the_command_inside(args: list[bytes], growth: Growth) -> None:
     assert growth_of(args) is growth
+
+
+def test_xread_goes_on_waiting_at_a_new_leader_although_its_key_has_another_type(tmp_path: Path) -> None:
+    xread = [b"XREAD", b"BLOCK", b"0", b"STREAMS", b"key", b"0-0"]
+    with leading(tmp_path) as leader:
+        leader("SET key string")
+        assert leader.apply(Ops([[BLOCK_OP, b"n2", b"1", b"0", b"0", *xread]])) == [[WAITING, 1, *xread]]
