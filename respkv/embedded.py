@@ -26,9 +26,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 from urllib.parse import quote
 
-from respkv import launch, tls
-from respkv.client import Address
+from respkv.admin.client import Address
 from respkv.config import ConfigError, load, options
+from respkv.net import tls
+from respkv.system import launch
 
 if TYPE_CHECKING:
     import redis
@@ -89,7 +90,7 @@ class Server:
 
     @property
     def address(self) -> Address:
-        """The TCP address and credentials, for `respkv.client.Client`."""
+        """The TCP address and credentials, for `respkv.admin.client.Client`."""
         config = self._config
         address = Address.local(config.bind_addresses[0], self.port)
         return replace(address, password=config.requirepass, tls=tls.for_tools(config))

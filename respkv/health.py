@@ -16,10 +16,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from respkv import tls
-from respkv.client import Address, connect
+from respkv.admin.client import Address, connect
 from respkv.config import Config, ConfigError, load
 from respkv.config.environment import CONFIG_VARIABLE
+from respkv.net import tls
 
 COMMAND_LINE: Final = Path("/proc/1/cmdline")
 TIMEOUT_S: Final = 3.0

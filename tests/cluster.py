@@ -21,7 +21,7 @@ from typing import Any
 
 import redis
 
-from respkv.client import Address, Client, ClientError, parse_info, parse_shards
+from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
 
 POLL_S = 0.03
 START_S = 120.0  # of a machine that does much else at the same time

@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from functools import cache
 
 from respkv.acl.foreign import FOREIGN
-from respkv.commands.describe import children
-from respkv.commands.table import CATEGORIES, Spec, all_specs
+from respkv.commands.core.describe import children
+from respkv.commands.core.table import CATEGORIES, Spec, all_specs
 
 
 class Catalog:

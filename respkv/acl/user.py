@@ -13,7 +13,7 @@ from hashlib import sha256
 from typing import Final
 
 from respkv.acl.selector import COMMAND, SYNTAX, Denial, RuleError, Selector
-from respkv.commands.table import Spec
+from respkv.commands.core.table import Spec
 
 DEFAULT: Final = b"default"
 

@@ -11,15 +11,15 @@ import os
 import sys
 from collections.abc import Sequence
 
-from respkv import streams
 from respkv.cli import credentials, server
 from respkv.cli.words import complain, refuse
 from respkv.config import ConfigError
+from respkv.system import stdio
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the command line (without the program's name) and returns the exit status."""
-    streams.open_missing()
+    stdio.open_missing()
     words = sys.argv[1:] if argv is None else argv
     try:
         flags = server.plain_flags(words[1:]) if words[:1] == ["server"] else None

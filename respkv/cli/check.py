@@ -7,7 +7,7 @@ from pathlib import Path
 from respkv.cli.process import running_pid
 from respkv.cli.words import counted, progress
 from respkv.config import ConfigError
-from respkv.finding import Finding
+from respkv.fileio.finding import Finding
 from respkv.printable import printable
 
 
@@ -27,8 +27,8 @@ def run(directory: Path) -> int:
 
     from respkv import storage
     from respkv.keyspace.system import LAYOUT
+    from respkv.node import manifest
     from respkv.raft import journal as raft_journal
-    from respkv.shard import manifest
 
     try:
         manifest.refuse_newer_formats(directory)

@@ -16,7 +16,7 @@ from typing import Final
 from respkv.cli.supervisor import Supervisor, extent, node_environment
 from respkv.config import Cluster, ClusterNode, Config, ConfigError, load
 from respkv.config.values import HOST
-from respkv.disk import make_directory, replace_file
+from respkv.fileio.disk import make_directory, replace_file
 
 NODES_DEFAULT: Final = 3
 REPLICAS_DEFAULT: Final = 3

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from typing import Any
 
+from respkv.admin.client import Client, ClientError
 from respkv.cli.status import address_of
 from respkv.cli.words import complain
-from respkv.client import Client, ClientError
 from respkv.cluster.slots import slot_of
 from respkv.printable import printable
 

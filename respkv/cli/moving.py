@@ -15,21 +15,21 @@ from pathlib import Path
 from threading import Event
 from typing import IO, BinaryIO, Final
 
+from respkv.admin.client import Address, Client, ClientError
+from respkv.admin.transfer.backup import write_backup
+from respkv.admin.transfer.comparing import differences
+from respkv.admin.transfer.copying import copy_file
+from respkv.admin.transfer.files import FileError
+from respkv.admin.transfer.following import Following
+from respkv.admin.transfer.pipeline import ReadingPipeline
+from respkv.admin.transfer.replication import START_AGAIN, Replication
+from respkv.admin.transfer.source import RIGHTS, check_masters, cluster_masters, is_cluster, is_transient, slot_owners
+from respkv.admin.transfer.target import TargetError, nodes_of
 from respkv.cli.status import address_of, human_bytes
 from respkv.cli.words import complain, counted, progress
-from respkv.client import Address, Client, ClientError
 from respkv.config import ConfigError
-from respkv.disk import naming
+from respkv.fileio.disk import naming
 from respkv.printable import printable
-from respkv.transfer.backup import write_backup
-from respkv.transfer.comparing import differences
-from respkv.transfer.copying import copy_file
-from respkv.transfer.files import FileError
-from respkv.transfer.following import Following
-from respkv.transfer.pipeline import ReadingPipeline
-from respkv.transfer.replication import START_AGAIN, Replication
-from respkv.transfer.source import RIGHTS, check_masters, cluster_masters, is_cluster, is_transient, slot_owners
-from respkv.transfer.target import TargetError, nodes_of
 
 _NICE: Final = 5  # a backup can wait while nodes on the same machine cannot
 _IDLE_S: Final = 0.02

@@ -35,7 +35,7 @@ def plain_flags(words: Sequence[str]) -> dict[str, str] | None:
 
 
 def run(flags: Mapping[str, str], on_listening: Callable[[], None] = lambda: None) -> int:
-    """Runs a node in the foreground and returns the exit status; see `respkv.node.run`. Raises ConfigError."""
+    """Runs a node in the foreground and returns the exit status; see `respkv.node.node.run`. Raises ConfigError."""
     given = dict(flags)
     config = given.pop("config", None)
     file = None if config is None else path_given("--config", config)
@@ -46,7 +46,8 @@ def run(flags: Mapping[str, str], on_listening: Callable[[], None] = lambda: Non
     hide_from_process_list(keep=["--tls-key-file-pass"] if loaded.tls_port == loaded.port else [])
 
     gc.disable()  # what importing makes stays: no collection need look at it
-    from respkv import log, node
+    from respkv import log
+    from respkv.node import node
     from respkv.server import preflight
 
     gc.freeze()

@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
+from respkv.admin.client import Address
+from respkv.admin.overview import NodeStatus, find_leaders, find_warnings, gather
 from respkv.cli.words import cell, complain, console
-from respkv.client import Address
 from respkv.config import ConfigError
-from respkv.overview import NodeStatus, find_leaders, find_warnings, gather
 from respkv.printable import printable
 
 if TYPE_CHECKING:

@@ -24,17 +24,18 @@ from pathlib import Path
 from types import FrameType
 from typing import Final
 
-from respkv import launch, tls
+from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
+from respkv.admin.overview import NodeStatus, find_leaders
 from respkv.cli.process import running_pid
 from respkv.cli.words import console, counted
-from respkv.client import Address, Client, ClientError, parse_info, parse_shards
 from respkv.config import Cluster, Config, ConfigError, options
 from respkv.config.environment import CONFIG_VARIABLE, variables
 from respkv.config.tree import ENVIRONMENT_PREFIX
 from respkv.log import FILE_MODE
-from respkv.overview import NodeStatus, find_leaders
+from respkv.net import tls
 from respkv.printable import printable
-from respkv.signals import WITHOUT_EFFECT
+from respkv.system import launch
+from respkv.system.signals import WITHOUT_EFFECT
 
 POLL_S: Final = 0.5
 STOP_S: Final = 10.0

@@ -10,11 +10,11 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from respkv.admin.overview import look
 from respkv.cli import words
 from respkv.cli.status import address_of, human_bytes
 from respkv.cli.words import cell
 from respkv.config import ConfigError
-from respkv.overview import look
 
 _COMMANDS: Final = 12
 _BARS: Final = " ▁▂▃▄▅▆▇█"

@@ -18,8 +18,8 @@ from typing import Any
 
 import msgspec
 
-from respkv.checksum import crc32
 from respkv.cluster.codec import decode, encode
+from respkv.fileio.checksum import crc32
 
 HEADER_BYTES = 8
 FRAGMENT = 1 << 31

@@ -33,7 +33,7 @@ from respkv.cluster.frames import (
     shard_of,
 )
 from respkv.cluster.handshake import Handshake, HandshakeError
-from respkv.shapes import BadMessage
+from respkv.net.schema import BadMessage
 
 if TYPE_CHECKING:
     from respkv.cluster.peers import Peers

@@ -25,8 +25,8 @@ from respkv.cluster.frames import Message
 from respkv.cluster.link import DEAD_AFTER_S, LEAVING, LEFT, PING, Link
 from respkv.cluster.timeofday import wall_ms
 from respkv.cluster.topology import Topology
-from respkv.listener import connect, listen, relisten
-from respkv.tls import PeerContexts
+from respkv.net.listener import connect, listen, relisten
+from respkv.net.tls import PeerContexts
 
 log = structlog.get_logger()
 

@@ -10,7 +10,7 @@ counts the time of day by `Clock` and uses wall clocks to correct that:
   still is right to jump, one that is mended soon was not. At the start, and when a node is heard for the first time,
   there is nothing to hold on to, and it counts at once.
 
-This is an estimate that may go back. That the time of a shard does not is seen to by `respkv.shard.shardtime`.
+This is an estimate that may go back. That the time of a shard does not is seen to by `respkv.shard.state.clock`.
 """
 
 from __future__ import annotations

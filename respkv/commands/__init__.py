@@ -3,41 +3,18 @@
 Importing the package fills the table with the data commands; the server's modules add their own.
 """
 
-from respkv.commands import (
-    bitfield,
-    bits,
-    blocking,
-    comparing,
-    field_expiry,
-    functions,
-    geo,
-    hashes,
-    hyperloglogs,
-    increx,
-    introspect,
-    keys,
-    lists,
-    ranges,
-    scripts,
-    sets,
-    sorted_ranges,
-    sorted_sets,
-    sorted_unions,
-    sorting,
-    stream_claims,
-    stream_deletes,
-    stream_groups,
-    stream_info,
-    streams,
-    strings,
-    transfer,
-)
+from respkv.commands import blocking, functions, hyperloglogs, scripts
+from respkv.commands.containers import field_expiry, hashes, lists, sets
+from respkv.commands.keys import introspect, keys, sort, transfer
+from respkv.commands.streams import stream_claims, stream_deletes, stream_groups, stream_info, streams
+from respkv.commands.strings import bitfield, bits, conditional, increx, ranges, strings
+from respkv.commands.zsets import geo, sorted_ranges, sorted_sets, sorted_unions
 
 __all__ = [
     "bitfield",
     "bits",
     "blocking",
-    "comparing",
+    "conditional",
     "field_expiry",
     "functions",
     "geo",
@@ -53,7 +30,7 @@ __all__ = [
     "sorted_ranges",
     "sorted_sets",
     "sorted_unions",
-    "sorting",
+    "sort",
     "stream_claims",
     "stream_deletes",
     "stream_groups",

@@ -1,14 +1,15 @@
-"""BLPOP and the like. Where there is nothing to be had they answer null: see `respkv.commands.waiting`."""
+"""BLPOP and the like. Where there is nothing to be had they answer null: see `respkv.commands.core.waiting`."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from respkv.commands import lists, sorted_sets
-from respkv.commands.context import Context
-from respkv.commands.lists import is_left
-from respkv.commands.table import KeySpec, command
-from respkv.commands.waiting import seconds
+from respkv.commands.containers import lists
+from respkv.commands.containers.lists import is_left
+from respkv.commands.core.context import Context
+from respkv.commands.core.table import KeySpec, command
+from respkv.commands.core.waiting import seconds
+from respkv.commands.zsets import sorted_sets
 from respkv.keyspace.db import Db
 from respkv.reply import NULL_ARRAY, Reply
 

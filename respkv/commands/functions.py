@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any, Final
 
 from respkv import errors
-from respkv.commands import spread
-from respkv.commands.args import integer_else
-from respkv.commands.context import Context
-from respkv.commands.glob import matcher
-from respkv.commands.table import KeySpec, command, counted_keys, run_subcommand
+from respkv.commands.core import fanout
+from respkv.commands.core.args import integer_else
+from respkv.commands.core.context import Context
+from respkv.commands.core.glob import matcher
+from respkv.commands.core.table import KeySpec, command, counted_keys, run_subcommand
 from respkv.keyspace.db import Db
 from respkv.reply import OK, OrderedSet, Reply, Simple
 from respkv.scripting.header import FLAGS
@@ -86,7 +86,7 @@ def function(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="write denyoom noscript",
     group="scripting",
     since="7.0.0",
-    spread=spread.EVERYWHERE,
+    spread=fanout.EVERYWHERE,
     tips=_ALL,
     summary="Keep a library",
     syntax="[REPLACE] function-code",
@@ -105,7 +105,7 @@ def function_load(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="write noscript",
     group="scripting",
     since="7.0.0",
-    spread=spread.EVERYWHERE,
+    spread=fanout.EVERYWHERE,
     tips=_ALL,
     summary="Delete a library",
     syntax="library-name",
@@ -121,7 +121,7 @@ def function_delete(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="write noscript",
     group="scripting",
     since="7.0.0",
-    spread=spread.EVERYWHERE,
+    spread=fanout.EVERYWHERE,
     tips=_ALL,
     summary="Delete all libraries",
     complexity="O(N) for N functions",
@@ -155,7 +155,7 @@ def function_dump(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="write denyoom noscript",
     group="scripting",
     since="7.0.0",
-    spread=spread.EVERYWHERE,
+    spread=fanout.EVERYWHERE,
     tips=_ALL,
     summary="Keep the libraries of a FUNCTION DUMP",
     complexity="O(N) for N functions",
@@ -221,7 +221,7 @@ def _described(functions: dict[bytes, Any]) -> list[dict[bytes, Reply]]:
     since="7.0.0",
     tips="nondeterministic_output request_policy:all_shards response_policy:special",
     summary="Tell how many functions there are, and what is running",
-    spread=spread.FUNCTION_STATS,
+    spread=fanout.FUNCTION_STATS,
 )
 def function_stats(db: Db, args: list[bytes], ctx: Context) -> Reply:
     libraries, running, script = ctx.scripts.libraries, ctx.scripts.running, None
@@ -238,7 +238,7 @@ def function_stats(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="noscript allow_busy",
     group="scripting",
     since="7.0.0",
-    spread=spread.ONE_SUCCEEDS,
+    spread=fanout.ONE_SUCCEEDS,
     summary="End the function that is running; nothing of it is kept",
     tips="request_policy:all_shards response_policy:one_succeeded",
 )

@@ -7,8 +7,8 @@ import random
 from typing import Final
 
 from respkv import errors
-from respkv.commands.context import Context
-from respkv.commands.table import KeySpec, command
+from respkv.commands.core.context import Context
+from respkv.commands.core.table import KeySpec, command
 from respkv.keyspace import hyperloglog
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import STRING

@@ -8,10 +8,10 @@ from functools import partial
 from typing import Final
 
 from respkv import errors
-from respkv.commands import spread
-from respkv.commands.args import integer
-from respkv.commands.context import Context
-from respkv.commands.table import command, counted_keys, run_subcommand
+from respkv.commands.core import fanout
+from respkv.commands.core.args import integer
+from respkv.commands.core.context import Context
+from respkv.commands.core.table import command, counted_keys, run_subcommand
 from respkv.keyspace.db import Db
 from respkv.reply import OK, Reply
 
@@ -113,7 +113,7 @@ def script(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="noscript stale",
     group="scripting",
     since="2.6.0",
-    spread=spread.EVERYWHERE,
+    spread=fanout.EVERYWHERE,
     summary="Keep a script for EVALSHA",
     complexity="O(N) for N bytes",
     syntax="script",
@@ -129,7 +129,7 @@ def script_load(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="noscript",
     group="scripting",
     since="2.6.0",
-    spread=spread.IN_ALL,
+    spread=fanout.IN_ALL,
     summary="Tell which scripts are known",
     complexity="O(N) for N scripts",
     syntax="sha1...",
@@ -145,7 +145,7 @@ def script_exists(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="noscript",
     group="scripting",
     since="8.0.0",
-    spread=spread.ONE_SUCCEEDS,
+    spread=fanout.ONE_SUCCEEDS,
     summary="Tell the text of a script that is known by its SHA-1",
     syntax="sha1",
 )
@@ -159,7 +159,7 @@ def script_show(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="noscript",
     group="scripting",
     since="2.6.0",
-    spread=spread.EVERYWHERE,
+    spread=fanout.EVERYWHERE,
     summary="Forget all scripts",
     complexity="O(N) for N scripts",
     syntax="[async: ASYNC | SYNC]@6.2.0",
@@ -179,7 +179,7 @@ def script_flush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="noscript allow_busy",
     group="scripting",
     since="2.6.0",
-    spread=spread.ONE_SUCCEEDS,
+    spread=fanout.ONE_SUCCEEDS,
     summary="End the script that is running; nothing of it is kept",
     tips="request_policy:all_shards response_policy:one_succeeded",
 )

@@ -8,7 +8,7 @@ import unicodedata
 from pathlib import Path
 from typing import Any, Final
 
-from respkv.textfile import without_mark
+from respkv.fileio.textfile import without_mark
 
 # Categories of typographic quotes, of spaces, and of what is not seen at all.
 _LOOKS_LIKE_ANOTHER: Final = {"Pi", "Pf", "Ps", "Zs", "Cf"}

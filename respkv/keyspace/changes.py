@@ -23,7 +23,7 @@ class Changes:
     misses: int = 0
     patched: list[bytes] = field(default_factory=list)  # long strings of which a part was changed
     raws: set[bytes] = field(default_factory=set)  # strings changed in place: see `respkv.keyspace.strings`
-    stamps: dict[bytes, tuple[int, float]] = field(default_factory=dict)  # see `respkv.shard.watches`
+    stamps: dict[bytes, tuple[int, float]] = field(default_factory=dict)  # see `respkv.shard.state.watches`
     after: list[Callable[[], None]] = field(default_factory=list)  # to be called
 
     @property

@@ -48,9 +48,9 @@ from respkv.keyspace.values import PARTED, STRING, InDoubt
 from respkv.reply import RespError
 from respkv.reply_limit import Meter
 from respkv.storage.batch import CLEAR_FIELD, EXPIRED, Batch, Columns, Patch, is_expiry
-from respkv.storage.bitcask import Bitcask
-from respkv.storage.chain import EXPIRY_MAX, expiry_of
-from respkv.storage.reading import LONG_BYTES, Measure
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.bitcask.chain import EXPIRY_MAX, expiry_of
+from respkv.storage.bitcask.reading import LONG_BYTES, Measure
 from respkv.storage.record import LongRecord, Record
 
 NO_EXPIRY: Final = 0

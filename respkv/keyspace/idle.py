@@ -14,10 +14,10 @@ from bisect import bisect_right
 from collections.abc import Iterable
 from typing import Final
 
-from respkv.storage.bitcask import Bitcask
-from respkv.storage.chain import newest
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.bitcask.chain import newest
+from respkv.storage.bitcask.keydir import NUMBER_SHIFT, OFFSET_MASK
 from respkv.storage.columns import OFFSET_SHIFT
-from respkv.storage.keydir import NUMBER_SHIFT, OFFSET_MASK
 
 _MARKS_MAX: Final = 4096  # for one file; then every second one is dropped
 _NOTES_MAX: Final = 10_000

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from respkv.storage.bitcask import Bitcask
-from respkv.storage.chain import CHAIN_MIN, base_of
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.bitcask.chain import CHAIN_MIN, base_of
+from respkv.storage.bitcask.keydir import locate
 from respkv.storage.columns import OFFSET_SHIFT
-from respkv.storage.keydir import locate
 
 HELD_BYTES_MAX: Final = 128 << 20
 _RAW_MAX: Final = 10_000
@@ -52,7 +52,7 @@ class HeldStrings:
 
 class RawStrings:
     """The keys of strings whose OBJECT ENCODING is `raw` although they are short, as in Redis after APPEND, SETRANGE,
-    SETBIT, BITFIELD or BITOP. Others follow from the value (`respkv.commands.introspect`)."""
+    SETBIT, BITFIELD or BITOP. Others follow from the value (`respkv.commands.keys.introspect`)."""
 
     def __init__(self, cask: Bitcask) -> None:
         self._cask = cask

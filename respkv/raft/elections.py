@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from respkv.raft.clock import NEVER, Clock
-from respkv.raft.core import Core
 from respkv.raft.messages import ASIDE, PATIENCE, PREVOTE, PREVOTED, TIMEOUT_NOW, VOTE, VOTED, Message
+from respkv.raft.pysyncobj_adapter import Core
 
 
 class Elections:

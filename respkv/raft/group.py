@@ -27,15 +27,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from respkv.raft.chunking import LAST, PIECE, PIECE_BYTES, Body, LongAppend, collect
 from respkv.raft.clock import DEFAULT_TIMING, DRIFT, NEVER, Clock, Timing
-from respkv.raft.core import Core
 from respkv.raft.elections import Elections, Transfer
+from respkv.raft.follower import LogDivergence, Receiving
 from respkv.raft.lease import Lease
 from respkv.raft.log import ShardLog, Standing
-from respkv.raft.long import LAST, PIECE, PIECE_BYTES, Body, LongAppend, collect
 from respkv.raft.messages import ACK, APPEND, ASIDE, PATIENCE, PREVOTE, PREVOTED, TIMEOUT_NOW, VOTE, VOTED, Message
-from respkv.raft.receiving import LogDivergence, Receiving
-from respkv.raft.sending import MESSAGE_BYTES, WINDOW_BYTES, Sending
+from respkv.raft.pysyncobj_adapter import Core
+from respkv.raft.replication import MESSAGE_BYTES, WINDOW_BYTES, Sending
 
 __all__ = ["DRIFT", "MESSAGE_BYTES", "WINDOW_BYTES", "Clock", "Group", "LogDivergence", "Timing"]
 

@@ -2,9 +2,9 @@
 
 A journal that was lost cannot say that it was there; the other nodes can. Each journal gets a random name when it is
 made, its *life*. A node tells its life to the others, who write it down before they answer. Whoever comes with
-another life than the one written down has lost its journal. What this is good for is in `respkv.raft.membership`.
+another life than the one written down has lost its journal. What this is good for is in `respkv.raft.rejoin`.
 
-The file (`respkv.checkedfile`) lies beside the segments, so that it is lost with them. It holds
+The file (`respkv.fileio.checkedfile`) lies beside the segments, so that it is lost with them. It holds
 `{"life": ..., "met": {"<shard>/<node>": life}}`. One that does not check is as good as none: the journal then begins
 another life, and what has two lives is trusted with less, never with more.
 """
@@ -16,8 +16,8 @@ from pathlib import Path
 
 import msgspec
 
-from respkv import checkedfile
-from respkv.disk import Disk
+from respkv.fileio import checkedfile
+from respkv.fileio.disk import Disk
 
 NAME = "identity"
 

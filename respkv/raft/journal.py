@@ -28,8 +28,8 @@ from typing import Final
 
 import structlog
 
-from respkv.disk import DIRECTORY_MODE, Disk, is_no_room
-from respkv.finding import Finding
+from respkv.fileio.disk import DIRECTORY_MODE, Disk, is_no_room
+from respkv.fileio.finding import Finding
 from respkv.raft.log import ShardLog, Standing
 from respkv.raft.segment import (
     ENTRY,

@@ -24,7 +24,7 @@ _pack = RECORD.pack
 
 
 class Standing(IntEnum):
-    """What a replica may do; see `respkv.raft.membership`. The numbers are on the disk."""
+    """What a replica may do; see `respkv.raft.rejoin`. The numbers are on the disk."""
 
     VOTER = 0
     LEARNER = 1  # lost entries: takes and acknowledges new ones, but neither votes nor stands

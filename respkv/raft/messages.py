@@ -11,7 +11,7 @@
 | `TIMEOUT_NOW` | term                                                                   |
 | `ASIDE`       | none: the sender is about to stop, and will not lead                   |
 | `SNAPSHOT_*`  | see `respkv.raft.snapshot`                                             |
-| `INTRODUCE`   | question, life, standing; see `respkv.raft.membership`                 |
+| `INTRODUCE`   | question, life, standing; see `respkv.raft.rejoin`                 |
 | `INTRODUCED`  | question (echoed), known_otherwise, term, last index of a leader or -1 |
 | `PATIENCE`    | term, seconds for which its leader may say nothing                     |
 

@@ -46,8 +46,8 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
 
-from respkv.checksum import crc32
-from respkv.contents import Contents
+from respkv.fileio.checksum import crc32
+from respkv.fileio.reader import Contents
 
 MAGIC = b"RKVJRNL3"  # another one whenever entries change, so that no earlier version takes them for its own
 EARLIER = b"RKVJRNL2"

@@ -29,9 +29,9 @@ from typing import Any, Protocol
 
 import structlog
 
-from respkv.disk import DIRECTORY_MODE, Disk, is_no_room
+from respkv.fileio.disk import DIRECTORY_MODE, Disk, is_no_room
+from respkv.net.schema import BadMessage
 from respkv.raft.messages import SNAPSHOT_ACK, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END, Message
-from respkv.shapes import BadMessage
 
 log = structlog.get_logger()
 

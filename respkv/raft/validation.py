@@ -1,4 +1,4 @@
-"""The shapes of what replicas say to each other: see `respkv.shapes` and, for the meaning of the fields, `messages`."""
+"""The shapes of what replicas say to each other: see `respkv.net.schema` and, for the meaning of the fields, `messages`."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
+from respkv.net.schema import BadMessage, Count, Seconds, Shape, require
 from respkv.raft import messages
 from respkv.raft.log import Standing
-from respkv.shapes import BadMessage, Count, Seconds, Shape, require
 
 LIFE_LENGTH_MAX = 100
 FILES_MAX = 4096  # of one snapshot: each is an open descriptor of the receiver

@@ -7,15 +7,17 @@ from __future__ import annotations
 import os
 
 import respkv.server.commands  # noqa: F401 - fills the command table
-from respkv import descriptors, offload, tls
 from respkv.acl.users import UsersError
 from respkv.config import Config, ConfigError
 from respkv.config.advice import cluster_warnings
 from respkv.config.example import is_example_secret
 from respkv.config.live import Live
-from respkv.disk import make_directory
-from respkv.server.limits.access import Access
-from respkv.server.limits.renaming import renamed
+from respkv.fileio.disk import make_directory
+from respkv.net import tls
+from respkv.node import fd_budget
+from respkv.server.auth.access import Access
+from respkv.server.auth.renaming import renamed
+from respkv.system import threads
 
 
 def check(config: Config) -> None:
@@ -26,8 +28,8 @@ def check(config: Config) -> None:
     if config.unixsocket is not None and not config.unixsocket.parent.is_dir():
         raise ConfigError("unixsocket", f"{config.unixsocket}: no such directory")
     _check_directory(config)
-    descriptors.check(config)
-    offload.check_threads()
+    fd_budget.check(config)
+    threads.check_threads()
 
 
 def warnings(config: Config) -> dict[str, str]:

@@ -22,7 +22,9 @@ from respkv.raft.group import Clock
 from respkv.raft.journal import Journal
 from respkv.reply import RespError
 from respkv.resp.limits import Limits
-from respkv.server.clients.runner import Runner
+from respkv.server.auth.access import Access
+from respkv.server.auth.renaming import PLAIN, renamed, without
+from respkv.server.clients.pipeline import Runner
 from respkv.server.commands.client_lines import client_line
 from respkv.server.dispatch.blocking import BlockedCall
 from respkv.server.dispatch.scripts import Surroundings
@@ -38,25 +40,23 @@ from respkv.server.events.tracking import Tracking
 from respkv.server.host.acks import Acks
 from respkv.server.host.endpoints import Endpoints
 from respkv.server.host.memory import process_memory
-from respkv.server.limits.access import Access
 from respkv.server.limits.client_limits import ClientLimits
 from respkv.server.limits.eviction import Evictor
 from respkv.server.limits.fairness import Shares
 from respkv.server.limits.pause import Pause
-from respkv.server.limits.renaming import PLAIN, renamed, without
 from respkv.server.metrics.readiness import Readiness
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.server.metrics.traffic import Traffic
 from respkv.server.session.backlog import NodeBacklog
-from respkv.shard.proposer import Proposer
-from respkv.shard.replica import Replica
+from respkv.shard.handle import Proposer
+from respkv.shard.replica.replica import Replica
 from respkv.storage import Snapshot
 
 if TYPE_CHECKING:
-    from respkv.commands.table import Spec
+    from respkv.commands.core.table import Spec
+    from respkv.server.auth.users import SharedUsers
     from respkv.server.clients.connection import Connection
-    from respkv.server.limits.users import SharedUsers
     from respkv.server.session.bursts import Burst
     from respkv.server.session.session import Session
 

@@ -8,14 +8,14 @@ with Bitcask("data") as cask:
     cask.get(b"key").value
 """
 
-from respkv.finding import Finding
+from respkv.fileio.finding import Finding
 from respkv.storage.batch import Batch
-from respkv.storage.bitcask import Bitcask
-from respkv.storage.check import check, last_index
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.bitcask.check import check, last_index
+from respkv.storage.bitcask.snapshot import Snapshot, SnapshotFile
+from respkv.storage.bitcask.syncing import SyncPoint
 from respkv.storage.errors import Damaged, Failed, Locked, NewerFormat, StorageError
 from respkv.storage.record import Record, encode_puts
-from respkv.storage.snapshot import Snapshot, SnapshotFile
-from respkv.storage.syncing import SyncPoint
 
 __all__ = [
     "Batch",

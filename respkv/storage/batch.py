@@ -12,7 +12,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from respkv.storage import chain, record
+from respkv.storage import record
+from respkv.storage.bitcask import chain
 from respkv.storage.record import (
     HEADER_BYTES,
     KEY_BYTES_MAX,
@@ -25,7 +26,7 @@ from respkv.storage.record import (
 )
 
 if TYPE_CHECKING:
-    from respkv.storage.bitcask import Bitcask
+    from respkv.storage.bitcask.bitcask import Bitcask
 
 GONE: Final = Record(record.TOMBSTONE, 0, b"")
 EXPIRED: Final = Record(record.TOMBSTONE, 0, b"")  # another object: the two are told apart by identity

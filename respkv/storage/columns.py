@@ -11,8 +11,8 @@ from operator import sub
 from struct import Struct
 from typing import NamedTuple
 
-from respkv.checksum import crc32
-from respkv.contents import Contents
+from respkv.fileio.checksum import crc32
+from respkv.fileio.reader import Contents
 from respkv.storage import record
 from respkv.storage.record import CRC_RESIDUE, HEADER_BYTES, OVERHEAD_BYTES, PLAIN, BadRecord
 

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from respkv.storage import hint
-from respkv.storage.datafile import DATA_SUFFIX, HINT_SUFFIX
+from respkv.storage.bitcask import hint
+from respkv.storage.bitcask.datafile import DATA_SUFFIX, HINT_SUFFIX
+from respkv.storage.bitcask.frame import FILE_MAGIC, FileHead
 from respkv.storage.errors import NewerFormat
-from respkv.storage.frame import FILE_MAGIC, FileHead
 
 _HEAD_BYTES: Final = 64
 

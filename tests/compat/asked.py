@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 import respkv.commands  # noqa: F401  (fills the table)
 from respkv.cluster.slots import slot_of
-from respkv.commands.table import COMMANDS, resolve, spec_keys
+from respkv.commands.core.table import COMMANDS, resolve, spec_keys
 from respkv.keyspace.rdb import dump
 from respkv.keyspace.values import HASH, LIST, SET, SORTED_SET, STRING
 from respkv.reply import RespError

@@ -18,12 +18,12 @@ from respkv.keyspace.collections import memory, pages
 from respkv.keyspace.digest import digest
 from respkv.keyspace.system import LAYOUT
 from respkv.keyspace.values import InDoubt
-from respkv.shard.entry import columns_of, decode_entry, encode_entry, written
-from respkv.shard.executor import Result
-from respkv.shard.machine import Machine
-from respkv.shard.runs import Ops
-from respkv.shard.transaction import exec_args
-from respkv.storage.bitcask import Bitcask
+from respkv.shard.protocol.entry import columns_of, decode_entry, encode_entry, written
+from respkv.shard.protocol.runs import Ops
+from respkv.shard.protocol.transaction import exec_args
+from respkv.shard.state.executor import Result
+from respkv.shard.state.machine import Machine
+from respkv.storage.bitcask.bitcask import Bitcask
 from tests.compat.targets import Command, comparable, plain
 
 TYPES: Final = "hlsztx"

@@ -15,8 +15,8 @@ from typing import Any, Self
 import hiredis
 import pytest
 
-from respkv.client import Address, parse_info
-from respkv.transfer.pipeline import Pipeline
+from respkv.admin.client import Address, parse_info
+from respkv.admin.transfer.pipeline import Pipeline
 from tests.cluster import ROOT, free_ports, wait_until
 
 WAIT_S = 120

@@ -17,8 +17,8 @@ from typing import Any, Protocol
 import pytest
 
 import respkv.commands  # noqa: F401  (fills the table)
-from respkv.commands.context import Context
-from respkv.commands.table import resolve
+from respkv.commands.core.context import Context
+from respkv.commands.core.table import resolve
 from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.collections.streams import GROUP
 from respkv.keyspace.db import Db
@@ -26,7 +26,7 @@ from respkv.keyspace.rdb import load
 from respkv.keyspace.system import LAYOUT
 from respkv.keyspace.values import SET, STREAM, InDoubt
 from respkv.reply import Decimal, NullArray, OrderedSet, PairMap, Pairs, RespError, Simple
-from respkv.storage.bitcask import Bitcask
+from respkv.storage.bitcask.bitcask import Bitcask
 from tests.unit.one_shard import writing
 
 Command = list[bytes]

@@ -15,13 +15,13 @@ from typing import Any
 
 import pytest
 
-from respkv.checksum import crc32
 from respkv.cluster.codec import encode
 from respkv.cluster.handshake import Handshake
 from respkv.cluster.link import HELLO
 from respkv.cluster.topology import Topology
 from respkv.config import load
-from respkv.node import agreement
+from respkv.fileio.checksum import crc32
+from respkv.node.node import agreement
 from tests.bench.processes import cpu_seconds
 from tests.cluster import START_S, NodeProcess, TestCluster, wait_until
 

@@ -16,9 +16,9 @@ import pytest
 import redis
 
 import respkv
+from respkv.admin.client import Address
+from respkv.admin.overview import look
 from respkv.cli.top import _called
-from respkv.client import Address
-from respkv.overview import look
 from tests.cluster import ROOT, TestCluster, free_ports
 
 HOSTILE = "<img src=x onerror=\"document.title='run'\">"

@@ -21,8 +21,8 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from respkv.commands.describe import info
-from respkv.commands.table import COMMANDS
+from respkv.commands.core.describe import info
+from respkv.commands.core.table import COMMANDS
 from respkv.keyspace.collections.memory import Pages
 from tests.cluster import NodeProcess, TestCluster, running_cluster
 from tests.compat.asked import (

@@ -17,7 +17,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 import respkv.server.commands  # noqa: F401  (fills the table)
 from respkv.cluster.slots import slot_of
-from respkv.commands.table import resolve, spec_keys
+from respkv.commands.core.table import resolve, spec_keys
 from respkv.reply import RespError
 from tests.cluster import NodeProcess, TestCluster
 from tests.compat.asked import commands, in_one_slot, key_commands, string_commands, values

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from respkv.commands.table import COMMANDS
+from respkv.commands.core.table import COMMANDS
 from tests.cluster import NodeProcess
 from tests.compat.asked import call, spliced, values, words
 from tests.compat.targets import LIST_KEY, Command, StringsTarget, Target, assert_same

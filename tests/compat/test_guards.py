@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from respkv.client import Address
-from respkv.transfer.backup import write_backup
+from respkv.admin.client import Address
+from respkv.admin.transfer.backup import write_backup
 from tests.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 from tests.unit.running import Wire
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from respkv import cli, health
-from respkv.client import Address, Client, parse_info
+from respkv.admin.client import Address, Client, parse_info
 from respkv.config.example import EXAMPLE_SECRET
 from tests.cluster import ROOT, NodeProcess, free_ports, running_cluster, wait_until
 from tests.compat.test_tls import Authority

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 import respkv
+from respkv.admin.transfer.source import RIGHTS
 from respkv.cluster.slots import slot_of
-from respkv.transfer.source import RIGHTS
 from tests.cluster import ROOT, wait_until
 from tests.compat.import_sources import WAIT_S, Connection, Sources, begin_migration, compare, end_migration
 

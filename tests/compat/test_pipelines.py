@@ -12,7 +12,7 @@ from typing import Any, Final
 import pytest
 
 import respkv.server.commands  # noqa: F401  (fills the table)
-from respkv.commands.table import COMMANDS
+from respkv.commands.core.table import COMMANDS
 from tests.cluster import NodeProcess, TestCluster, running_cluster
 from tests.compat.histories import LAST, TYPES, History
 from tests.compat.targets import Command, SocketTarget, comparable, encode, parse_reply

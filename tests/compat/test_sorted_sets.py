@@ -8,7 +8,7 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from respkv.commands.table import COMMANDS
+from respkv.commands.core.table import COMMANDS
 from tests.compat.asked import PARTICULAR, call, floats, is_atomic_over_shards, spliced, values, words
 from tests.compat.targets import LIST_KEY, Command, StringsTarget, Target, assert_same
 

@@ -16,7 +16,7 @@ import pytest
 import redis
 import trustme
 
-from respkv.client import Address, Client, ClientError
+from respkv.admin.client import Address, Client, ClientError
 from tests.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 
 HOST = "127.0.0.1"

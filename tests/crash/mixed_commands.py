@@ -14,13 +14,13 @@ from hashlib import sha1
 from typing import Final
 
 import respkv.server.commands  # noqa: F401 - fills the command table
-from respkv.commands import syntax
-from respkv.commands.table import Spec, all_specs, find
+from respkv.commands.core import syntax
+from respkv.commands.core.table import Spec, all_specs, find
 from respkv.config import load
 from respkv.config.live import parameters
 from respkv.keyspace.rdb import dump
 from respkv.keyspace.values import LIST, STRING
-from respkv.shard.long import LONG_BYTES
+from respkv.shard.protocol.large_values import LONG_BYTES
 
 Command = list[str | bytes]
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from respkv.client import ClientError
+from respkv.admin.client import ClientError
 from tests.cluster import ROOT, NodeProcess, TestCluster, environment, wait_until
 from tests.crash import full_disk, inject
 from tests.crash.inject import Injector

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.commands.table import find, resolve
+from respkv.commands.core.table import find, resolve
 from respkv.reply import RespError
 from tests.crash import mixed
 from tests.crash.mixed_commands import EXCLUDED, Generator, specs

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import pytest
 import redis
 
-from respkv.client import Address, Client, ClientError
+from respkv.admin.client import Address, Client, ClientError
 from tests.cluster import START_S, NodeProcess, TestCluster, running_cluster, wait_until
 
 TIMEOUT_MS = 1000  # for the commands that are expected to time out

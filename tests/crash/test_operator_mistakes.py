@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from respkv.config.example import EXAMPLE_SECRET
-from respkv.shard import manifest
+from respkv.node import manifest
 from tests.cluster import START_S, NodeProcess, TestCluster, running_cluster, wait_until
 from tests.released.version import TODAY, Version, single
 

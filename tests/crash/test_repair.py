@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.client import ClientError
+from respkv.admin.client import ClientError
 from tests.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 from tests.crash.writers import check, go_on, writing
 

@@ -11,8 +11,8 @@ from functools import cache
 from pathlib import Path
 from random import Random
 
-from respkv.commands.glob import matcher
-from respkv.commands.table import all_specs
+from respkv.commands.core.glob import matcher
+from respkv.commands.core.table import all_specs
 from respkv.config import Config, ConfigError, load
 from respkv.keyspace import rdb
 from respkv.keyspace.rdb.strings import encode_string
@@ -23,9 +23,9 @@ from respkv.resp.encoder import encode, encode_commands
 from respkv.resp.inline import UnbalancedQuotesError, split_words
 from respkv.resp.parser import Limits, Parser, ProtocolError
 from respkv.resp.strict import StrictParser
-from respkv.shard.entry import columns_of, decode_entry, encode_entry, written
-from respkv.shard.machine import Machine
-from respkv.shard.runs import Ops
+from respkv.shard.protocol.entry import columns_of, decode_entry, encode_entry, written
+from respkv.shard.protocol.runs import Ops
+from respkv.shard.state.machine import Machine
 from respkv.storage import Bitcask
 from tests.fuzz.source import cut, mutate, some_bytes
 from tests.unit.packed import FORMS, payload

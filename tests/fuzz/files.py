@@ -13,14 +13,14 @@ from functools import cache
 from pathlib import Path
 from random import Random
 
-from respkv.checksum import crc32
-from respkv.disk import Disk
+from respkv.fileio.checksum import crc32
+from respkv.fileio.disk import Disk
 from respkv.raft import journal as raft_journal
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.raft.segment import FRAME, HEAD_BYTES, MAGIC, Head, JournalDamaged, list_segments
 from respkv.storage import Bitcask, Damaged, check, columns, record
-from respkv.storage.frame import FileHead, find_headers, frames
+from respkv.storage.bitcask.frame import FileHead, find_headers, frames
 from tests.fuzz.source import mutate, some_bytes
 
 SEGMENT_BYTES = 2048

@@ -11,7 +11,6 @@ from types import SimpleNamespace
 from typing import Any, Self
 
 from respkv.acl.user import User
-from respkv.checksum import crc32
 from respkv.cluster.codec import decode, encode
 from respkv.cluster.frames import FRAGMENT, LAST, RAW
 from respkv.cluster.handshake import MAGIC, Handshake, HandshakeError
@@ -21,16 +20,20 @@ from respkv.cluster.slots import slot_of
 from respkv.cluster.topology import Node, Shard, Topology
 from respkv.config import load
 from respkv.config.live import Live
-from respkv.disk import Disk
+from respkv.fileio.checksum import crc32
+from respkv.fileio.disk import Disk
+from respkv.net.schema import BadMessage
 from respkv.raft import messages as raft
+from respkv.raft.chunking import LAST as LAST_PIECE
+from respkv.raft.chunking import PIECE
 from respkv.raft.clock import Clock
+from respkv.raft.follower import LogDivergence
 from respkv.raft.journal import Journal
 from respkv.raft.log import Standing
-from respkv.raft.long import LAST as LAST_PIECE
-from respkv.raft.long import PIECE
-from respkv.raft.receiving import LogDivergence
 from respkv.reply import NULL_ARRAY, OK, LongBulk, OrderedSet, Pairs, RespError, Simple, Verbatim
 from respkv.resp.encoder import encode as encode_reply
+from respkv.server.auth.access import Access
+from respkv.server.auth.users import USERS_HAVE, USERS_TELL, SharedUsers
 from respkv.server.events import peer_messages as news
 from respkv.server.events.changes import Feed
 from respkv.server.events.channels import CHANNEL, PATTERN, Channels
@@ -39,19 +42,16 @@ from respkv.server.events.pubsub import Messaging
 from respkv.server.events.tracking import Tracker, Tracking
 from respkv.server.host.acks import ACKS_ASK, ACKS_HINT, ACKS_TELL, Acks
 from respkv.server.host.endpoints import ANNOUNCE, Endpoints
-from respkv.server.limits.access import Access
 from respkv.server.limits.eviction import SHARD_FULL, Evictor
 from respkv.server.limits.pause import Pause
-from respkv.server.limits.users import USERS_HAVE, USERS_TELL, SharedUsers
 from respkv.server.session.session import Session
-from respkv.shapes import BadMessage
-from respkv.shard import validation
-from respkv.shard.batches import Caller
-from respkv.shard.entry import Origin, Written, encode_entry, encode_replies
-from respkv.shard.legacy import Guarded
-from respkv.shard.replica import Replica
-from respkv.shard.runs import LongPut, Ops, Puts, encode_runs
-from respkv.shard.transaction import EXEC_OP, WATCH_OP, Watched, exec_args
+from respkv.shard.pipeline.batcher import Caller
+from respkv.shard.protocol import messages
+from respkv.shard.protocol.entry import Origin, Written, encode_entry, encode_replies
+from respkv.shard.protocol.runs import LongPut, Ops, Puts, encode_runs
+from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, exec_args
+from respkv.shard.replica.replica import Replica
+from respkv.shard.state.legacy import Guarded
 from respkv.storage.batch import CLEAR_FIELD, TOMBSTONE_FIELD
 from respkv.storage.record import CLEAR_RECORD, encode_puts
 from respkv.storage.record import encode as encode_record
@@ -299,13 +299,13 @@ def proposers_message(rng: Random, replica: Replica, requests: list[int]) -> lis
     long_runs = encode_runs([LongPut(1, b"long", 4), *runs(rng)])  # type: ignore[list-item]
     return rng.choice(
         (
-            [validation.FORWARD, 0, 1, term, encode_runs(runs(rng))],
-            [validation.FORWARDED, 0, request, *outcome],
-            [validation.READ, 0, 3, term, [*_READS, exec_args([], _READS), [WATCH_OP, b"k"]]],
-            [validation.READ_DONE, 0, request, *outcome],
-            [validation.READ_DONE, 0, request, 0, [LongBulk(4, [])], [b"ab", b"cd"]],
-            [validation.FORWARD_LONG, 0, 1, term, long_runs, [b"lo", b"ng"]],
-            [validation.LATER, 0, request, 1 << 20],
+            [messages.FORWARD, 0, 1, term, encode_runs(runs(rng))],
+            [messages.FORWARDED, 0, request, *outcome],
+            [messages.READ, 0, 3, term, [*_READS, exec_args([], _READS), [WATCH_OP, b"k"]]],
+            [messages.READ_DONE, 0, request, *outcome],
+            [messages.READ_DONE, 0, request, 0, [LongBulk(4, [])], [b"ab", b"cd"]],
+            [messages.FORWARD_LONG, 0, 1, term, long_runs, [b"lo", b"ng"]],
+            [messages.LATER, 0, request, 1 << 20],
             [ACKS_ASK, 0, 1, rng.choice((0, 5))],
             [ACKS_TELL, 0, 1, 5, 2],
             [ACKS_HINT, 0, 1, rng.choice((None, ("n2", term)))],
@@ -403,7 +403,7 @@ def news_message(rng: Random) -> list[Any]:
 
 
 class FuzzedNode:
-    """A replica with all that belongs to it, and the checks of messages that `respkv.node` makes."""
+    """A replica with all that belongs to it, and the checks of messages that `respkv.node.node` makes."""
 
     def __init__(self, path: Path, standing: Standing) -> None:
         self.journal = Journal.open(path / "journal", [0], segment_bytes=1 << 16)

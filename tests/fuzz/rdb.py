@@ -11,6 +11,7 @@ from contextlib import suppress
 from random import Random
 from typing import Any
 
+from respkv.admin.transfer import files
 from respkv.keyspace import rdb
 from respkv.keyspace.collections.streams import CONSUMER, GROUP, PENDING
 from respkv.keyspace.rdb.packed import listpack, pack_listpack
@@ -18,7 +19,6 @@ from respkv.keyspace.rdb.strings import UNLIMITED, Reader, encode_length, encode
 from respkv.keyspace.values import HASH, LIST, SET, SORTED_SET, STREAM, STRING
 from respkv.reply import OK, RespError
 from respkv.resp.encoder import encode
-from respkv.transfer import files
 from tests.fuzz.clients import run_on_shard
 from tests.fuzz.source import HUGE, NUMBERS, mutate
 from tests.unit.packed import FORMS, payload, plain

@@ -14,11 +14,11 @@ from random import Random
 from typing import Any
 from unittest import mock
 
-from respkv.client import Address, ClientError
+from respkv.admin.client import Address, ClientError
+from respkv.admin.transfer.files import FileError
+from respkv.admin.transfer.following import Following
+from respkv.admin.transfer.replication import Replication
 from respkv.resp.encoder import encode_commands
-from respkv.transfer.files import FileError
-from respkv.transfer.following import Following
-from respkv.transfer.replication import Replication
 from tests.fuzz.clients import ARGUMENTS, WORDS
 from tests.fuzz.rdb import rdb_file
 from tests.fuzz.source import cut, mutate
@@ -83,8 +83,8 @@ def replication_streams(rng: Random) -> None:
     with (
         ExitStack() as files,  # the import leaves its temporary files open until the process ends
         mock.patch("tempfile.TemporaryFile", side_effect=lambda: files.enter_context(temporary_file())),
-        mock.patch("respkv.client.connect", side_effect=map(ScriptedSocket, links)),
-        mock.patch("respkv.transfer.replication._RETRY_S", 0),
+        mock.patch("respkv.admin.client.connect", side_effect=map(ScriptedSocket, links)),
+        mock.patch("respkv.admin.transfer.replication._RETRY_S", 0),
         suppress(ClientError, FileError),
     ):
         source = Replication(Address("source.invalid", 0))
@@ -104,7 +104,7 @@ def _replay(source: Replication) -> None:
         assert time.monotonic() < deadline, "the thread that receives the stream has died"
         time.sleep(0.0005)
     target: Any = mock.Mock(**{"now_ms.return_value": 0, "take_rejected.return_value": []})
-    with mock.patch("respkv.transfer.following.Target", return_value=target):
+    with mock.patch("respkv.admin.transfer.following.Target", return_value=target):
         following = Following([], master_count=1)
         following.add_master(source)
         with (

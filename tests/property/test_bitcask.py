@@ -22,9 +22,10 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from respkv.disk import Disk
-from respkv.storage import Batch, Bitcask, Record, batch, bitcask, chain, check, encode_puts, reading
+from respkv.fileio.disk import Disk
+from respkv.storage import Batch, Bitcask, Record, batch, check, encode_puts
 from respkv.storage.batch import Patch
+from respkv.storage.bitcask import bitcask, chain, reading
 from respkv.storage.columns import SIZE_MASK
 
 State = dict[bytes, Record]

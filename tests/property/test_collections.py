@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from respkv.checksum import crc32
+from respkv.fileio.checksum import crc32
 from respkv.keyspace.collections import memory, pages
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.lists import ListValue
@@ -22,7 +22,7 @@ from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.collections.tree import Node, Root
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import LAYOUT, PARTS_BUCKET, part_of
-from respkv.storage.bitcask import Bitcask
+from respkv.storage.bitcask.bitcask import Bitcask
 from tests.unit.one_shard import writing
 
 KINDS = {b"h": HashValue, b"l": ListValue, b"s": SetValue, b"z": SortedSetValue}

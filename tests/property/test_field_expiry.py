@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from respkv.commands.keys import expire_keys
+from respkv.commands.keys.keys import expire_keys
 from respkv.keyspace.collections import memory, pages, timers
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import LAYOUT, TIMERS_BUCKET
 from respkv.keyspace.values import InDoubt
-from respkv.storage.bitcask import Bitcask
+from respkv.storage.bitcask.bitcask import Bitcask
 
 KEYS = [b"a", b"b", b"c"]
 Model = dict[bytes, dict[bytes, tuple[bytes, int]]]

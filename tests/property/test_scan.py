@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from respkv.cluster import ring
 from respkv.cluster.slots import slot_of
-from respkv.commands.spread import SCAN
+from respkv.commands.core.fanout import SCAN
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import LAYOUT
-from respkv.storage.bitcask import Bitcask
+from respkv.storage.bitcask.bitcask import Bitcask
 from tests.unit.one_shard import NOW_MS, OneShard
 
 SHARDS = 3

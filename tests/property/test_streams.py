@@ -11,7 +11,7 @@ from respkv.keyspace.collections import memory, pages
 from respkv.keyspace.collections.streams import ID_MAX, Consumer, Pending, StreamValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import LAYOUT
-from respkv.storage.bitcask import Bitcask
+from respkv.storage.bitcask.bitcask import Bitcask
 from tests.unit.one_shard import writing
 
 KEY = b"s"

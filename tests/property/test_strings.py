@@ -11,7 +11,7 @@ import pytest
 from respkv.keyspace.db import NO_EXPIRY, Db
 from respkv.keyspace.system import LAYOUT
 from respkv.storage import batch
-from respkv.storage.bitcask import Bitcask
+from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.record import encode_puts
 
 KEYS = (b"a", b"b", b"c")

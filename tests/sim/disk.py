@@ -19,7 +19,7 @@ import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
-from respkv.disk import Disk
+from respkv.fileio.disk import Disk
 
 FOREVER = float("inf")
 Image = dict[str, bytes]  # the content of each file, by relative path

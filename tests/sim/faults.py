@@ -6,8 +6,8 @@ import random
 from collections.abc import Callable
 from functools import partial
 
-from respkv.storage.chain import links
-from respkv.storage.keydir import NUMBER_SHIFT, SIZE_MASK, offset_of
+from respkv.storage.bitcask.chain import links
+from respkv.storage.bitcask.keydir import NUMBER_SHIFT, SIZE_MASK, offset_of
 from tests.sim.mistakes import MISTAKES, correct
 from tests.sim.node import SimNode
 from tests.sim.world import World

@@ -1,7 +1,7 @@
 """Journals as an upgrade from version 0.1.0 finds them: with entries that hold commands and that nobody has applied.
 
 A majority has all of them, the others have some beginning. So whoever leads first commits them, and every replica runs
-their commands (`respkv.shard.legacy`). In the history they are operations of a client of that time, with the replies
+their commands (`respkv.shard.state.legacy`). In the history they are operations of a client of that time, with the replies
 that the model knows.
 """
 
@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from respkv.raft.chunking import Body, LongAppend
 from respkv.raft.log import NO_OP, Standing
-from respkv.raft.long import Body, LongAppend
-from respkv.shard.legacy import Guarded
-from respkv.shard.repair import open_journal
-from respkv.shard.runs import LongPut, Ops, Puts
-from respkv.shard.transaction import EXEC_OP, Watched, exec_args
+from respkv.shard.protocol.runs import LongPut, Ops, Puts
+from respkv.shard.protocol.transaction import EXEC_OP, Watched, exec_args
+from respkv.shard.replica.repair import open_journal
+from respkv.shard.state.legacy import Guarded
 from respkv.storage.record import STRING, Record, encode_puts, fingerprint_of
 from tests.sim import model
 from tests.sim.seams import few_slots

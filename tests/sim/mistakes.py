@@ -11,9 +11,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from respkv.cluster.topology import Topology
+from respkv.node import manifest
 from respkv.raft.journal import Journal
 from respkv.raft.log import NO_OP, ShardLog
-from respkv.shard import manifest
 from tests.sim.watch import Broken
 
 if TYPE_CHECKING:

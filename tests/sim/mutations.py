@@ -18,47 +18,48 @@ from weakref import WeakKeyDictionary
 from respkv import errors
 from respkv.cluster.timeofday import TimeOfDay
 from respkv.keyspace.db import Db
+from respkv.node.claims import Claim, State
+from respkv.node.vetting import Vetting
 from respkv.raft import group as group_module
 from respkv.raft import lease as lease_module
 from respkv.raft import segment
 from respkv.raft.clock import Clock
-from respkv.raft.core import Core
 from respkv.raft.elections import Elections
+from respkv.raft.follower import Receiving
 from respkv.raft.group import Group
 from respkv.raft.journal import Journal
 from respkv.raft.lease import Lease
 from respkv.raft.log import ShardLog
 from respkv.raft.messages import ACK
-from respkv.raft.receiving import Receiving
-from respkv.raft.sending import Sending
-from respkv.server.clients import runner
+from respkv.raft.pysyncobj_adapter import Core
+from respkv.raft.replication import Sending
+from respkv.server.clients import pipeline
 from respkv.server.dispatch import router
-from respkv.shard import legacy, validation
-from respkv.shard import replica as replica_module
-from respkv.shard.applying import Applying
-from respkv.shard.batches import ClientBatch
-from respkv.shard.blocked import Blocked
-from respkv.shard.claims import Claim, State
-from respkv.shard.entry import Entry, Origin, decode_replies
-from respkv.shard.executor import Executor
-from respkv.shard.leadership import Leadership
-from respkv.shard.leading import Leading
-from respkv.shard.lines import Lines
-from respkv.shard.machine import Machine
-from respkv.shard.outcomes import Outcomes
-from respkv.shard.proposer import Proposer
-from respkv.shard.reads import Read, Reads
-from respkv.shard.runs import Ops
-from respkv.shard.shardtime import ShardTime
-from respkv.shard.transaction import Watched
-from respkv.shard.upkeep import Upkeep
-from respkv.shard.vetting import Vetting
-from respkv.shard.watches import Watches
-from respkv.storage import reading
+from respkv.shard.handle import Proposer
+from respkv.shard.pipeline.applier import Applying
+from respkv.shard.pipeline.batcher import ClientBatch
+from respkv.shard.pipeline.blocked import Blocked
+from respkv.shard.pipeline.inflight import Outcomes
+from respkv.shard.pipeline.leader import Leading
+from respkv.shard.pipeline.leader_hint import Leadership
+from respkv.shard.pipeline.reads import Read, Reads
+from respkv.shard.protocol import messages
+from respkv.shard.protocol.entry import Entry, Origin, decode_replies
+from respkv.shard.protocol.runs import Ops
+from respkv.shard.protocol.transaction import Watched
+from respkv.shard.replica import replica as replica_module
+from respkv.shard.replica.maintenance import Upkeep
+from respkv.shard.state import legacy
+from respkv.shard.state.clock import ShardTime
+from respkv.shard.state.executor import Executor
+from respkv.shard.state.machine import Machine
+from respkv.shard.state.wait_queues import Lines
+from respkv.shard.state.watches import Watches
 from respkv.storage.batch import CLEAR_FIELD, Patch
-from respkv.storage.bitcask import Bitcask
+from respkv.storage.bitcask import reading
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.bitcask.recovery import Recovery
 from respkv.storage.cache import ReadCache
-from respkv.storage.recovery import Recovery
 from tests.sim.scenario import FAULTS, LONG_VALUES, MISTAKES, Scenario
 from tests.sim.simulation import Result, run
 
@@ -468,13 +469,13 @@ def log_not_reset(replace: Callable[..., None]) -> None:
 
 @mutation("a read does not wait for the writes before it in its pipeline", burst_max=8)
 def own_writes_unseen(replace: Callable[..., None]) -> None:
-    for module in (router, runner):
+    for module in (router, pipeline):
         replace(module, "has_open_writes", lambda connection, burst, proposer: False)
 
 
 @mutation("a read is answered without a lease", **_LONELY, burst_max=1, read_mode="lease")
 def answered_without_lease(replace: Callable[..., None]) -> None:
-    answer = runner.Runner._answer
+    answer = pipeline.Runner._answer
 
     class Before:
         """A time before the end of any lease, even of one that there never was."""
@@ -488,7 +489,7 @@ def answered_without_lease(replace: Callable[..., None]) -> None:
     def without(self: Any, connections: Any, commands: Any, now: float, until: float, *, in_order: bool) -> Any:
         return answer(self, connections, commands, cast("Any", Before()), until, in_order=in_order)
 
-    replace(runner.Runner, "_answer", without)
+    replace(pipeline.Runner, "_answer", without)
 
 
 @mutation("a value stays at hand when it has changed", **_SMALL, **_BUSY, burst_max=1, kinds=("string",), keys=1)
@@ -587,7 +588,7 @@ def torn_tail_accepted(replace: Callable[..., None]) -> None:
 
 @mutation("ends of long commands are judged by entries that their leader does not have", **_BEHEADED)
 def judges_what_will_be_refused(replace: Callable[..., None]) -> None:
-    original = validation.check_append
+    original = messages.check_append
 
     def check(log: ShardLog, message: list[Any], *rest: Any) -> None:
         *head, _, _, sent, entries = message

@@ -19,21 +19,21 @@ from respkv.config.live import Live
 from respkv.config.tree import Cluster
 from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.digest import digest
+from respkv.node import manifest
+from respkv.node.scheduler import Turn
+from respkv.node.vetting import Vetting
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.raft.messages import REPLICA_KIND_MAX
 from respkv.server.events.peer_messages import PUBLISH
 from respkv.server.host.acks import ACKS_ASK
 from respkv.server.server import Server
-from respkv.shard import manifest
-from respkv.shard.pace import Pace
-from respkv.shard.proposer import Proposer
-from respkv.shard.repair import open_journal
-from respkv.shard.replica import Replica
-from respkv.shard.vetting import Vetting
+from respkv.shard.handle import Proposer
+from respkv.shard.pipeline.pace import Pace
+from respkv.shard.replica.repair import open_journal
+from respkv.shard.replica.replica import Replica
 from respkv.storage import Bitcask
 from respkv.storage.errors import Damaged, Failed
-from respkv.turn import Turn
 from tests.sim.disk import Died, Image, Injected, SimDisk
 from tests.sim.seams import SortedNodes, Worker
 from tests.sim.watch import Broken
@@ -413,7 +413,7 @@ class SimNode:
     # -- the disk
 
     def _request_sync(self, descriptors: tuple[int, ...], sequence: int) -> None:
-        """As `respkv.offload.Syncer`: one at a time, and what is asked for meanwhile is one."""
+        """As `respkv.system.threads.Syncer`: one at a time, and what is asked for meanwhile is one."""
         if self.world.in_step and not self._syncing and self.sync_s[0] < 0.001 and self.world.rng.random() < 0.9:
             self._sync_due = (descriptors, sequence)
             return

@@ -58,7 +58,7 @@ class Scenario:
     window_bytes: int = 8 << 20
     message_bytes: int = 1 << 20
     return_after_s: float = 3.0
-    busy_per_s: float = 500.0  # see respkv.shard.placement
+    busy_per_s: float = 500.0  # see respkv.shard.replica.placement
     crowd: bool = False  # most clients are at one node
     sync_s: tuple[float, float] = (0.0005, 0.004)
     in_step: bool = False  # nodes sync within their turns if the disk is quick, and gather while clients are sending

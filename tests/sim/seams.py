@@ -23,34 +23,34 @@ from respkv.cluster.slots import slot_of
 from respkv.keyspace.collections import memory as memory_module
 from respkv.keyspace.collections import pages as pages_module
 from respkv.keyspace.system import LAYOUT, RECORDS_BUCKET, bucket_of
-from respkv.offload import SLICE_PAUSE_S, Done, Job, Wait
+from respkv.node import manifest as manifest_module
+from respkv.raft import chunking as raft_long_module
 from respkv.raft import clock as clock_module
 from respkv.raft import group as group_module
 from respkv.raft import identity as identity_module
 from respkv.raft import journal as journal_module
-from respkv.raft import long as raft_long_module
-from respkv.raft import sending as sending_module
+from respkv.raft import replication as sending_module
 from respkv.raft.log import ShardLog
 from respkv.server.dispatch import blocking as blocking_module
-from respkv.shard import batches as batches_module
-from respkv.shard import cleanup as cleanup_module
-from respkv.shard import entry as entry_module
-from respkv.shard import executor as executor_module
-from respkv.shard import leading as leading_module
-from respkv.shard import long as shard_long_module
-from respkv.shard import machine as machine_module
-from respkv.shard import manifest as manifest_module
-from respkv.shard import placement as placement_module
-from respkv.shard import reads as reads_module
-from respkv.shard import repair as repair_module
-from respkv.shard import replica as replica_module
-from respkv.shard import upkeep as upkeep_module
-from respkv.shard.batches import ClientBatch
-from respkv.shard.outcomes import Outcomes
-from respkv.shard.reads import Read, Reads
-from respkv.storage import bitcask as bitcask_module
-from respkv.storage import reading as reading_module
+from respkv.shard.pipeline import batcher as batches_module
+from respkv.shard.pipeline import leader as leading_module
+from respkv.shard.pipeline import reads as reads_module
+from respkv.shard.pipeline.batcher import ClientBatch
+from respkv.shard.pipeline.inflight import Outcomes
+from respkv.shard.pipeline.reads import Read, Reads
+from respkv.shard.protocol import entry as entry_module
+from respkv.shard.protocol import large_values as shard_long_module
+from respkv.shard.replica import gc as cleanup_module
+from respkv.shard.replica import maintenance as upkeep_module
+from respkv.shard.replica import placement as placement_module
+from respkv.shard.replica import repair as repair_module
+from respkv.shard.replica import replica as replica_module
+from respkv.shard.state import executor as executor_module
+from respkv.shard.state import machine as machine_module
 from respkv.storage import record as record_module
+from respkv.storage.bitcask import bitcask as bitcask_module
+from respkv.storage.bitcask import reading as reading_module
+from respkv.system.threads import SLICE_PAUSE_S, Done, Job, Wait
 from tests.sim.scenario import Scenario
 
 if TYPE_CHECKING:
@@ -142,7 +142,7 @@ class Task:
 
 
 class Worker:
-    """In the place of `respkv.offload.Worker`."""
+    """In the place of `respkv.system.threads.Worker`."""
 
     def __init__(self, world: World) -> None:
         self._world = world

@@ -9,14 +9,14 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import Any
 
-from respkv.checksum import crc32
+from respkv.fileio.checksum import crc32
 from respkv.raft import messages as raft
-from respkv.shard import proposer
+from respkv.shard import handle
 
 EVENTS_KEPT = 3000
 _KINDS = {
     value: name
-    for module in (raft, proposer)
+    for module in (raft, handle)
     for name, value in vars(module).items()
     if name.isupper() and isinstance(value, int) and not name.startswith("_") and value <= 60
     if (module is raft and name != "REPLICA_KIND_MAX") or name in {"FORWARD", "FORWARDED", "READ", "READ_DONE"}

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from respkv.shard.long import LongApply
+from respkv.shard.protocol.large_values import LongApply
 from tests.sim.seams import Worker
 
 FRESH_SECONDS = "30"

@@ -25,15 +25,15 @@ from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from respkv import errors
-from respkv.checksum import crc32
+from respkv.fileio.checksum import crc32
+from respkv.raft.chunking import PIECE
 from respkv.raft.log import Standing
-from respkv.raft.long import PIECE
 
 if TYPE_CHECKING:
     from respkv.raft.log import ShardLog
     from respkv.reply import RespError
-    from respkv.shard.batches import ClientBatch
-    from respkv.shard.machine import Machine
+    from respkv.shard.pipeline.batcher import ClientBatch
+    from respkv.shard.state.machine import Machine
     from tests.sim.node import SimNode, SimReplica
     from tests.sim.world import World
 

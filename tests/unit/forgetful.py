@@ -8,8 +8,8 @@ from typing import Any
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.raft.log import Standing
-from respkv.raft.membership import Membership
 from respkv.raft.messages import INTRODUCE
+from respkv.raft.rejoin import Membership
 from tests.unit.raft_world import SEGMENT_BYTES, World, WorldNode
 
 LOSSES = ("journal", "data", "both", "running")

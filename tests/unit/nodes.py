@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from respkv.config import Config, load
-from respkv.node import Node
-from respkv.shard.batches import Caller
+from respkv.node.node import Node
+from respkv.shard.pipeline.batcher import Caller
 from tests.unit.test_cli import free_ports
 from tests.unit.test_peers import until
 

@@ -14,12 +14,12 @@ from respkv.cluster.slots import slot_of
 from respkv.keyspace.digest import Digest, digest
 from respkv.keyspace.system import LAYOUT
 from respkv.keyspace.values import InDoubt
-from respkv.shard import legacy
-from respkv.shard.entry import columns_of, decode_entry, encode_entry, is_entry, written
-from respkv.shard.executor import Result
-from respkv.shard.machine import Machine
-from respkv.shard.runs import Ops, Puts
-from respkv.shard.transaction import WATCH_OP, Watched, exec_args
+from respkv.shard.protocol.entry import columns_of, decode_entry, encode_entry, is_entry, written
+from respkv.shard.protocol.runs import Ops, Puts
+from respkv.shard.protocol.transaction import WATCH_OP, Watched, exec_args
+from respkv.shard.state import legacy
+from respkv.shard.state.executor import Result
+from respkv.shard.state.machine import Machine
 from respkv.storage import Bitcask
 from respkv.storage.record import encode_puts
 
@@ -115,7 +115,7 @@ def puts(key: bytes, value: bytes) -> Puts:
 
 
 def old_entry(*runs: Any, now_ms: int = T) -> bytes:
-    """As version 0.1.0 has written them: see `respkv.shard.legacy`."""
+    """As version 0.1.0 has written them: see `respkv.shard.state.legacy`."""
     return b"\0" + msgspec.msgpack.encode((now_ms, 1, [("n2", 7, 0, 0)], runs))
 
 

@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import Any
 
 import respkv.commands  # noqa: F401  (fills the table)
-from respkv.commands.context import Context
-from respkv.commands.table import resolve
+from respkv.commands.core.context import Context
+from respkv.commands.core.table import resolve
 from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import LAYOUT
 from respkv.reply import RespError
-from respkv.storage.bitcask import Bitcask
+from respkv.storage.bitcask.bitcask import Bitcask
 
 NOW_MS = 1_700_000_000_000
 

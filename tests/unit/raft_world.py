@@ -1,7 +1,7 @@
 """A cluster in one thread: Raft groups, journals and proposers on a virtual clock, network and disk, from a seed.
 
 Time passes only in `World.run`; what happens next is the earliest event of a heap. A node's turn is that of
-`respkv.node`: pump, send, flush the journal, ask for a sync, which ends `sync_s` later. A crash loses what was written
+`respkv.node.node`: pump, send, flush the journal, ask for a sync, which ends `sync_s` later. A crash loses what was written
 and not synced, and of the state machine what was applied and not synced.
 
 Invariants are checked all the time (`World.violations` raises at once): one leader per term; applied entries agree;
@@ -23,22 +23,22 @@ from typing import Any
 from respkv.cluster.codec import decode, encode
 from respkv.cluster.timeofday import wall_ms
 from respkv.cluster.topology import Shard
-from respkv.disk import Disk
+from respkv.fileio.disk import Disk
 from respkv.keyspace.suspension import Suspender
+from respkv.raft.chunking import LAST, LAST_HEAD_BYTES, PIECE
 from respkv.raft.group import Clock, Group, Timing
 from respkv.raft.journal import Journal
-from respkv.raft.long import LAST, LAST_HEAD_BYTES, PIECE
 from respkv.raft.messages import APPEND, SNAPSHOT_ACK
 from respkv.reply import RespError
-from respkv.shard.batches import Caller
-from respkv.shard.entry import columns_of, decode_entry
-from respkv.shard.lines import Lines
-from respkv.shard.long import Slices, values_of
-from respkv.shard.operations import REFUSED_OP
-from respkv.shard.proposer import Proposer
-from respkv.shard.runs import LongPut, Puts
-from respkv.shard.transaction import EXEC_OP, transaction_of
-from respkv.shard.watches import Watches
+from respkv.shard.handle import Proposer
+from respkv.shard.pipeline.batcher import Caller
+from respkv.shard.protocol.entry import columns_of, decode_entry
+from respkv.shard.protocol.large_values import Slices, values_of
+from respkv.shard.protocol.operations import REFUSED_OP
+from respkv.shard.protocol.runs import LongPut, Puts
+from respkv.shard.protocol.transaction import EXEC_OP, transaction_of
+from respkv.shard.state.wait_queues import Lines
+from respkv.shard.state.watches import Watches
 from respkv.storage.batch import Columns
 from respkv.storage.cache import ReadCache
 from respkv.storage.record import STRING, LongRecord

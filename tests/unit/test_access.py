@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from respkv.config import ConfigError
-from respkv.server.limits.renaming import renamed
+from respkv.server.auth.renaming import renamed
 from tests.unit.running import HOST, Wire, eventually, respkv
 
 

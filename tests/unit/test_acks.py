@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from respkv.net.schema import BadMessage
 from respkv.server.host import acks as acks_module
 from respkv.server.host.acks import ACKS_ASK, ACKS_HINT, ACKS_TELL, Acks
-from respkv.shapes import BadMessage
 from tests.unit.test_proposer_outside import Outside
 
 WANTED = 2

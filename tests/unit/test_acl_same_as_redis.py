@@ -17,7 +17,7 @@ from respkv.acl.catalog import catalog
 from respkv.acl.selector import COMMAND, KEY
 from respkv.acl.user import default_user
 from respkv.acl.users import Users
-from respkv.commands.table import CATEGORIES, all_specs, resolve
+from respkv.commands.core.table import CATEGORIES, all_specs, resolve
 from respkv.reply import RespError
 from tests.unit.running import Wire, redis
 

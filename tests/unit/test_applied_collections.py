@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from respkv.keyspace.collections.applied import Applied
-from respkv.shard.runs import Ops
+from respkv.shard.protocol.runs import Ops
 from tests.unit.one_leader import leading
 
 

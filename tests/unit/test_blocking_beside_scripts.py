@@ -11,7 +11,7 @@ import pytest
 
 from respkv import errors
 from respkv.reply import RespError
-from respkv.shard.lines import WAITING
+from respkv.shard.state.wait_queues import WAITING
 from tests.cluster import TestCluster, running_cluster, wait_until
 from tests.unit.running import Wire
 from tests.unit.test_forwarded_blocking import BRPOP, Follower

@@ -10,6 +10,7 @@ import pytest
 
 from respkv.acl.user import User
 from respkv.cluster.slots import slot_of
+from respkv.net.schema import BadMessage
 from respkv.raft.group import Clock
 from respkv.resp.encoder import encode
 from respkv.server.events.changes import LINGER_S, READY_S, SILENT_S, Feed
@@ -17,7 +18,6 @@ from respkv.server.events.channels import Subscriptions
 from respkv.server.events.peer_messages import CHANGED, PEER_BYTES_MAX, WANTS, PeerMessages
 from respkv.server.events.tracking import Tracker, Tracking
 from respkv.server.session.session import Session
-from respkv.shapes import BadMessage
 
 SHARDS = 2
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.client import parse_info
+from respkv.admin.client import parse_info
 from respkv.keyspace.collections.orphans import PARTS_MAX, Orphans, remove_orphans
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.system import PARTS_BUCKET

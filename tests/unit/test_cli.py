@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 
 from respkv import __version__
+from respkv.admin.overview import NodeStatus
 from respkv.cli import main, status
 from respkv.config import load, options
-from respkv.overview import NodeStatus
 from respkv.raft.journal import Journal
 from respkv.storage import Bitcask
 from tests.unit import fake_node

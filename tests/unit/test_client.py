@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.client import Address, Client, ClientError
+from respkv.admin.client import Address, Client, ClientError
 
 CONFIG = """
 [req]

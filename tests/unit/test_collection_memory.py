@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from respkv.checksum import crc32
-from respkv.client import parse_info
+from respkv.admin.client import parse_info
+from respkv.fileio.checksum import crc32
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.collections.memory import Pages

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from respkv.commands.bits import _CHUNK_BYTES, popcount
-from respkv.commands.context import Context
-from respkv.commands.lcs import Match, length, matches
+from respkv.commands.core.context import Context
+from respkv.commands.strings.bits import _CHUNK_BYTES, popcount
+from respkv.commands.strings.lcs import Match, length, matches
 from respkv.reply import OK, RespError
 from tests.unit.one_shard import OneShard
 

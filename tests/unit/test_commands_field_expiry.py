@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from respkv.commands.field_expiry import AT_MS_MAX
+from respkv.commands.containers.field_expiry import AT_MS_MAX
 from respkv.keyspace import events
 from respkv.keyspace.events import Observer
 from respkv.keyspace.system import TIMERS_BUCKET
 from respkv.keyspace.values import InDoubt
 from respkv.reply import OK, RespError
-from respkv.shard.operations import EXPIRE_OP
-from respkv.shard.runs import Ops
+from respkv.shard.protocol.operations import EXPIRE_OP
+from respkv.shard.protocol.runs import Ops
 from tests.unit.one_leader import Leader, leading
 from tests.unit.one_shard import NOW_MS, OneShard
 

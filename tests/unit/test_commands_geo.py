@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from respkv.commands import geohash
-from respkv.commands.access import keys_and_access
-from respkv.commands.geohash import LATITUDE_MAX, Box, Circle, Place
-from respkv.commands.table import COMMANDS, spec_keys
+from respkv.commands.core.access import keys_and_access
+from respkv.commands.core.table import COMMANDS, spec_keys
+from respkv.commands.zsets import geohash
+from respkv.commands.zsets.geohash import LATITUDE_MAX, Box, Circle, Place
 from respkv.keyspace.collections import pages
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.events import Observer

@@ -7,8 +7,8 @@ import tracemalloc
 
 import pytest
 
-from respkv.commands import glob
-from respkv.commands.glob import key_matcher, matcher, matches
+from respkv.commands.core import glob
+from respkv.commands.core.glob import key_matcher, matcher, matches
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from respkv.commands.members import REPEATED_MAX
+from respkv.commands.core.members import REPEATED_MAX
 from respkv.keyspace import events
 from respkv.keyspace.events import Observer
 from respkv.reply import OK, OrderedSet, Pairs, RespError

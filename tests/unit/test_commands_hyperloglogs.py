@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from respkv.commands.table import COMMANDS
+from respkv.commands.core.table import COMMANDS
 from respkv.keyspace import hyperloglog
 from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.events import Observer

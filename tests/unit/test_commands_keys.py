@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from respkv.cluster.slots import slot_of
-from respkv.commands.keys import expire_keys
-from respkv.commands.table import COMMANDS
+from respkv.commands.core.table import COMMANDS
+from respkv.commands.keys.keys import expire_keys
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.reply import OK, RespError, Simple
 from tests.unit.one_shard import NOW_MS, OneShard

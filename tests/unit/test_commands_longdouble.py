@@ -10,7 +10,7 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from respkv.commands.longdouble import add, parse, text_of
+from respkv.commands.core.longdouble import add, parse, text_of
 
 
 def shown(text: bytes) -> bytes | None:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from respkv import errors
-from respkv.commands.table import COMMANDS
+from respkv.commands.core.table import COMMANDS
 from respkv.keyspace.events import GENERIC, LIST, Observer
 from respkv.keyspace.system import USERS, SystemRecord, system_key
 from respkv.keyspace.values import InDoubt

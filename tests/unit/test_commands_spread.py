@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from respkv.cluster import ring
 from respkv.cluster.slots import slot_of
-from respkv.commands import spread
-from respkv.commands.table import COMMANDS, resolve
+from respkv.commands.core import fanout
+from respkv.commands.core.table import COMMANDS, resolve
 from respkv.reply import OK, RespError
 from tests.unit.one_shard import OneShard
 
@@ -111,7 +111,7 @@ def test_random_key_is_fair_to_keys_not_to_shards(three: ThreeShards) -> None:
     many = [key for key in (b"m%d" % i for i in range(200)) if three.slots[slot_of(key)] == 0][:20]
     lone = next(key for key in (b"l%d" % i for i in range(100)) if three.slots[slot_of(key)] == 1)
     three([b"MSET", *(word for key in [*many, lone] for word in (key, b""))])
-    spread.RANDOMKEY.rng = random.Random(3)
+    fanout.RANDOMKEY.rng = random.Random(3)
     seen = Counter(three([b"RANDOMKEY"]) for _ in range(400))
     assert set(seen) == {*many, lone}
     assert seen[lone] < 60  # 19 expected; a fair choice among shards would give 200

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from respkv.commands.context import Context
-from respkv.commands.table import resolve
+from respkv.commands.core.context import Context
+from respkv.commands.core.table import resolve
 from respkv.reply import OK, RespError
 from tests.unit.one_shard import NOW_MS, OneShard
 

@@ -9,9 +9,9 @@ from math import inf
 import pytest
 
 import respkv.server.commands  # noqa: F401  (fills the table)
-from respkv.commands import describe, syntax
-from respkv.commands.syntax import Argument, parse
-from respkv.commands.table import Spec, all_specs
+from respkv.commands.core import describe, syntax
+from respkv.commands.core.syntax import Argument, parse
+from respkv.commands.core.table import Spec, all_specs
 from respkv.reply import OrderedSet, Simple
 
 SPECS = [spec for each in all_specs() for spec in (each, *describe.children(each))]

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from respkv.commands.table import COMMANDS, spec_keys
+from respkv.commands.core.table import COMMANDS, spec_keys
 from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.lists import ListValue

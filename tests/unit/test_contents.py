@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.contents import AHEAD_BYTES, Contents
+from respkv.fileio.reader import AHEAD_BYTES, Contents
 
 SIZE = 3 * AHEAD_BYTES + 17
 

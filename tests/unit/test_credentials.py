@@ -11,9 +11,9 @@ import pytest
 
 from respkv.acl.user import default_user
 from respkv.acl.users import Users, UsersError
+from respkv.admin.client import Address
 from respkv.cli import main
 from respkv.cli.credentials import AUTH_VARIABLE, masked, with_password
-from respkv.client import Address
 from respkv.config import ConfigError, load, parameters
 from respkv.server.metrics.slowlog import trimmed
 from tests.cluster import ROOT, START_S, environment, free_ports, wait_until

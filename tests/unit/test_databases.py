@@ -29,7 +29,7 @@ from respkv.keyspace.system import (
     system_key,
 )
 from respkv.reply import OK
-from respkv.shard.runs import Ops, sent_by
+from respkv.shard.protocol.runs import Ops, sent_by
 from tests.unit.one_leader import Leader, leading
 from tests.unit.running import Wire, eventually, redis, respkv
 

@@ -1,4 +1,4 @@
-"""How many commands clients ask of each shard: counted whichever way they run, for `respkv.shard.placement`."""
+"""How many commands clients ask of each shard: counted whichever way they run, for `respkv.shard.replica.placement`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 import uvloop
 
 from respkv.config.load import load
-from respkv.node import Node
+from respkv.node.node import Node
 from tests.cluster import free_ports
 
 Client = tuple[asyncio.StreamReader, asyncio.StreamWriter]

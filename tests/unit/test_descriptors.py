@@ -16,16 +16,16 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from respkv import descriptors
-from respkv.client import parse_info
+from respkv.admin.client import parse_info
 from respkv.config import Config, ConfigError, Live, load
-from respkv.descriptors import CLIENTS_MIN, SPARES, SparingDisk
-from respkv.server.limits.places import Places
+from respkv.node import fd_budget
+from respkv.node.fd_budget import CLIENTS_MIN, SPARES, SparingDisk
+from respkv.server.limits.maxclients import Places
 from tests.unit.running import HOST, Wire, _started, eventually, free_ports
 
 LIMITS = """
 import resource, sys
-from respkv.descriptors import allowed
+from respkv.node.fd_budget import allowed
 resource.setrlimit(resource.RLIMIT_NOFILE, tuple(map(int, sys.argv[1:])))
 print(allowed(), *resource.getrlimit(resource.RLIMIT_NOFILE))
 """
@@ -40,7 +40,7 @@ def test_as_many_files_are_allowed_as_can_be() -> None:
 @pytest.fixture
 def config(monkeypatch: pytest.MonkeyPatch) -> Config:
     """Of a node alone that may open 1000 files."""
-    monkeypatch.setattr(descriptors, "allowed", lambda: 1000)
+    monkeypatch.setattr(fd_budget, "allowed", lambda: 1000)
     return load(environ={}, flags={})
 
 
@@ -70,26 +70,26 @@ def test_clients_get_what_files_leave_but_never_more_than_was_asked_for(config: 
 def test_other_nodes_and_snapshots_for_them_need_some_too(config: Config) -> None:
     cluster = {"cluster-nodes": "n1=127.0.0.1:7001,n2=127.0.0.1:7002", "cluster-secret": "s", "node": "n1"}
     several = load(environ={}, flags=cluster)
-    assert descriptors.clients_max(several, 0) < descriptors.clients_max(config, 0) - 100
-    assert descriptors.clients_max(several, 50) < descriptors.clients_max(several, 0) - 100
+    assert fd_budget.clients_max(several, 0) < fd_budget.clients_max(config, 0) - 100
+    assert fd_budget.clients_max(several, 50) < fd_budget.clients_max(several, 0) - 100
 
 
 def test_a_start_is_refused_where_not_even_a_few_clients_have_room(
     config: Config, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     config = load(environ={}, flags={"dir": str(tmp_path)})
-    monkeypatch.setattr(descriptors, "allowed", lambda: 100)
+    monkeypatch.setattr(fd_budget, "allowed", lambda: 100)
     with pytest.raises(ConfigError) as refused:
-        descriptors.check(config)
+        fd_budget.check(config)
     start, _, least = str(refused.value).rpartition(" ")
     assert start == "ulimit -n: 100 is not enough for the server to start, increase it to at least"
-    monkeypatch.setattr(descriptors, "allowed", lambda: int(least))
-    descriptors.check(config)
-    assert descriptors.has_room(config, 0)
+    monkeypatch.setattr(fd_budget, "allowed", lambda: int(least))
+    fd_budget.check(config)
+    assert fd_budget.has_room(config, 0)
     (tmp_path / "shard-0").mkdir()
     (tmp_path / "shard-0" / "000001.0.data").touch()
-    descriptors.check(config)  # it could run until now, and is to be read again
-    assert not descriptors.has_room(config, 1)
+    fd_budget.check(config)  # it could run until now, and is to be read again
+    assert not fd_budget.has_room(config, 1)
 
 
 @contextmanager

@@ -22,8 +22,8 @@ import pytest
 from respkv.cluster.slots import SLOTS, slot_of
 from respkv.cluster.topology import Shard
 from respkv.config import load
-from respkv.contents import Contents
-from respkv.disk import Disk
+from respkv.fileio.disk import Disk
+from respkv.fileio.reader import Contents
 from respkv.raft import segment
 from respkv.raft.identity import Identity
 from respkv.raft.journal import SCANT_BYTES, Journal
@@ -32,8 +32,8 @@ from respkv.raft.log import Standing
 from respkv.raft.messages import SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END
 from respkv.raft.segment import JournalDamaged
 from respkv.raft.snapshot import SnapshotReceiver
-from respkv.shard.repair import open_journal
-from respkv.shard.replica import Replica
+from respkv.shard.replica.repair import open_journal
+from respkv.shard.replica.replica import Replica
 from respkv.storage import Bitcask, Damaged, Failed, check
 from tests.property.test_bitcask import CrashDisk, PowerCutError, Story, abandon, contents, open_cask
 from tests.unit.test_journal import states

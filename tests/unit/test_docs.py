@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 import respkv.server.commands  # noqa: F401 - fills the table
-from respkv.client import Address, Client
-from respkv.commands.table import Spec, all_specs, find
+from respkv.admin.client import Address, Client
+from respkv.commands.core.table import Spec, all_specs, find
 from respkv.config import Config, parameters
 from respkv.config.redis import ALIASES, FIXED, WITHOUT_EFFECT
 from tests.cluster import running_redis

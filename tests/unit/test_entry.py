@@ -10,8 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from respkv.reply import OK, RespError
-from respkv.shard.batches import Caller, ClientBatch, Gathering, Sink, finish, replace_command
-from respkv.shard.entry import (
+from respkv.shard.pipeline.batcher import Caller, ClientBatch, Gathering, Sink, finish, replace_command
+from respkv.shard.pipeline.reads import Read
+from respkv.shard.protocol.entry import (
     REPLIES_BYTES_MAX,
     Origin,
     Written,
@@ -22,8 +23,7 @@ from respkv.shard.entry import (
     encode_replies,
     is_entry,
 )
-from respkv.shard.reads import Read
-from respkv.shard.runs import Ops, Puts, count_ops, decode_runs, encode_puts_run, encode_runs
+from respkv.shard.protocol.runs import Ops, Puts, count_ops, decode_runs, encode_puts_run, encode_runs
 from respkv.storage.batch import CLEAR_FIELD, TOMBSTONE_FIELD
 from respkv.storage.record import CLEAR_RECORD, encode, encode_puts
 

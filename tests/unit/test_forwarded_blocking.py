@@ -9,14 +9,14 @@ import pytest
 
 import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv import errors
-from respkv.commands.table import Growth
+from respkv.commands.core.table import Growth
 from respkv.reply import NULL_ARRAY
-from respkv.shard.batches import Gathering, Nobody
-from respkv.shard.blocked import Blocked
-from respkv.shard.lines import BLOCK_OP, WAITING, WITHDRAW_OP
-from respkv.shard.refusal import growth_of, reduce
-from respkv.shard.runs import AS_OP, Ops, sent_by
-from respkv.shard.transaction import exec_args
+from respkv.shard.pipeline.admission import growth_of, reduce
+from respkv.shard.pipeline.batcher import Gathering, Nobody
+from respkv.shard.pipeline.blocked import Blocked
+from respkv.shard.protocol.runs import AS_OP, Ops, sent_by
+from respkv.shard.protocol.transaction import exec_args
+from respkv.shard.state.wait_queues import BLOCK_OP, WAITING, WITHDRAW_OP
 from tests.unit.one_leader import leading
 
 FULL = errors.misconf("no room")

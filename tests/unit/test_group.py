@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from respkv.raft import sending
+from respkv.raft import replication as sending
 from respkv.raft.group import LogDivergence, Timing
 from respkv.raft.messages import ACK, APPEND, PREVOTE, PREVOTED, VOTE, VOTED
 from tests.unit.raft_world import World

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from respkv.raft import sending
+from respkv.raft import replication
 from respkv.raft.group import WINDOW_BYTES
 from respkv.raft.messages import ACK, APPEND
 from tests.unit.raft_world import World, WorldNode
@@ -71,20 +71,20 @@ def test_lost_appends_are_sent_again_without_a_new_link(make: Callable[..., Worl
 def test_lost_appends_are_sent_again_even_if_they_fill_the_window(
     make: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sending, "WINDOW_BYTES", 1000)
+    monkeypatch.setattr(replication, "WINDOW_BYTES", 1000)
     world = make(3)
     leader = world.leader()
     world.settle(0.2)
     world.intercept = lambda source, target, message: not (message[0] == APPEND and message[7])
     index = world.write(b"x" * 2000)
-    world.run(1.2 * sending.LOST_AFTER_S)  # and once more
+    world.run(1.2 * replication.LOST_AFTER_S)  # and once more
     assert leader.group.commit < index
     world.intercept = lambda source, target, message: True
-    world.run_until(lambda: leader.group.commit == index, 2 * sending.LOST_AFTER_S)
+    world.run_until(lambda: leader.group.commit == index, 2 * replication.LOST_AFTER_S)
 
 
 def test_how_long_a_message_may_be_on_its_way_is_bounded_and_starts_over_with_the_link() -> None:
-    window = sending._Window()
+    window = replication._Window()
     window.add(1, 100, 0.0)
     asked = [now for now in range(400) if window.seems_lost(now)]
     assert asked == [5, 15, 35, 75, 135, 195, 255, 315, 375]

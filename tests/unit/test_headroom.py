@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 import respkv.server.commands  # noqa: F401 - fills the command table
-from respkv.commands.table import COMMANDS, Growth, all_specs
+from respkv.commands.core.table import COMMANDS, Growth, all_specs
 from respkv.config import Config, Live
-from respkv.disk import Disk
+from respkv.fileio.disk import Disk
 from respkv.keyspace.collections.streams import StreamValue
 from respkv.reply import RespError
-from respkv.server.limits.headroom import Headroom, refusal_at
+from respkv.server.limits.disk_space import Headroom, refusal_at
 from tests.unit.one_shard import OneShard
 
 HEADROOM = 256 << 20

@@ -14,16 +14,16 @@ from typing import Any
 import pytest
 
 from respkv.raft import group as raft_group
-from respkv.raft import sending as raft_sending
-from respkv.raft.core import Core
+from respkv.raft import replication as raft_sending
 from respkv.raft.elections import Elections
+from respkv.raft.follower import Receiving
 from respkv.raft.group import Group
 from respkv.raft.log import ShardLog
 from respkv.raft.messages import ACK
-from respkv.raft.receiving import Receiving
-from respkv.raft.sending import Sending
-from respkv.shard.outcomes import Outcomes
-from respkv.shard.proposer import Proposer
+from respkv.raft.pysyncobj_adapter import Core
+from respkv.raft.replication import Sending
+from respkv.shard.handle import Proposer
+from respkv.shard.pipeline.inflight import Outcomes
 from tests.unit import test_group, test_group_elections, test_group_flow, test_proposer
 from tests.unit.raft_world import World
 from tests.unit.worlds import applied

@@ -16,7 +16,7 @@ from respkv import errors, health
 from respkv.config import Config, load
 from respkv.config.environment import CONFIG_VARIABLE
 from respkv.config.live import Live
-from respkv.server.limits.access import Access
+from respkv.server.auth.access import Access
 from tests.unit.test_cli import free_ports
 
 ROOT = Path(__file__).parents[2]

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from respkv.checksum import crc32
-from respkv.disk import Disk
+from respkv.fileio.checksum import crc32
+from respkv.fileio.disk import Disk
 from respkv.raft import journal as written
 from respkv.raft.journal import Journal, JournalInUse, check
 from respkv.raft.log import NO_OP, ShardLog

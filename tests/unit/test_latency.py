@@ -8,13 +8,13 @@ from collections.abc import Iterator
 import pytest
 
 import respkv.server.commands  # fills the table
-from respkv.commands.table import COMMANDS
+from respkv.commands.core.table import COMMANDS
 from respkv.config import Config
 from respkv.server.metrics.histograms import Times
 from respkv.server.metrics.latency import Event, LatencyMonitor, Sample, graph, report
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import Timekeeper
-from respkv.shard.transaction import exec_args
+from respkv.shard.protocol.transaction import exec_args
 from tests.unit.running import Wire, eventually, respkv
 
 

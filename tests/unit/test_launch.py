@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv import launch
+from respkv.system import launch
 from tests.unit.running import ROOT, Wire, eventually, free_ports
 
 NAMES = ("queue", "random", "typing", "signal", "rich", "structlog")

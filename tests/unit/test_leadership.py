@@ -8,7 +8,7 @@ from typing import Any
 
 from structlog.testing import capture_logs
 
-from respkv.shard.leadership import LeaderNews
+from respkv.shard.pipeline.leader_hint import LeaderNews
 from tests.unit.running import eventually, respkv_cluster
 
 TOLD = {"event": "leader_known", "log_level": "info", "shard": 2}

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from respkv.shard import lines
-from respkv.shard.entry import encode_replies
-from respkv.shard.lines import BLOCK_OP, UNKNOWN, WAITING, WITHDRAW_OP
-from respkv.shard.runs import Ops
+from respkv.shard.protocol.entry import encode_replies
+from respkv.shard.protocol.runs import Ops
+from respkv.shard.state import wait_queues
+from respkv.shard.state.wait_queues import BLOCK_OP, UNKNOWN, WAITING, WITHDRAW_OP
 from tests.unit.one_leader import Leader, leading
 
 PUSH = [b"RPUSH", b"k", b"a"]
@@ -33,7 +33,7 @@ def leader(tmp_path: Path) -> Iterator[Leader]:
 
 
 def run(leader: Leader, *commands: list[bytes]) -> list[Any]:
-    """One entry, of which the replica takes note as `respkv.shard.blocked` has it."""
+    """One entry, of which the replica takes note as `respkv.shard.pipeline.blocked` has it."""
     result = leader.run(Ops(list(commands)))
     replies = leader.commit(result)
     for name, reply in result.served:
@@ -64,7 +64,7 @@ def test_a_leader_serves_nobody_whom_another_one_may_have_served(leader: Leader)
 
 
 def test_a_leader_knows_what_it_has_forgotten(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lines, "_SERVED_MAX", 1)
+    monkeypatch.setattr(wait_queues, "_SERVED_MAX", 1)
     for number in (1, 2):
         run(leader, block(number))
         run(leader, PUSH)

@@ -9,9 +9,9 @@ from collections.abc import Iterator, Sequence
 import pytest
 import uvloop
 
-from respkv import listener
 from respkv.config import ConfigError
-from respkv.listener import ACCEPTS_PER_TURN, connect, listen
+from respkv.net import listener
+from respkv.net.listener import ACCEPTS_PER_TURN, connect, listen
 from tests.unit.running import free_ports
 
 HOST = "127.0.0.1"

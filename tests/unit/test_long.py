@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from respkv.offload import Worker
-from respkv.raft import long as raft_long
+from respkv.raft import chunking as raft_long
 from respkv.raft.messages import APPEND
-from respkv.shard import long as shard_long
-from respkv.shard.reads import LongReads
+from respkv.shard.pipeline.reads import LongReads
+from respkv.shard.protocol import large_values as shard_long
 from respkv.storage import Bitcask
 from respkv.storage.errors import Damaged
+from respkv.system.threads import Worker
 from tests.unit import test_proposer
 from tests.unit.raft_world import Client, World, WorldNode, reads, writes
 from tests.unit.worlds import idle, outcome
@@ -32,8 +32,8 @@ def _small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raft_long, "APPEND_BYTES", 400)
     monkeypatch.setattr(raft_long, "UNCOMMITTED_MAX", 1600)
     monkeypatch.setattr(shard_long, "LONG_BYTES", 100)
-    monkeypatch.setattr("respkv.shard.batches.LONG_BYTES", 100)
-    monkeypatch.setattr("respkv.shard.leading.LONG_BYTES", 100)
+    monkeypatch.setattr("respkv.shard.pipeline.batcher.LONG_BYTES", 100)
+    monkeypatch.setattr("respkv.shard.pipeline.leader.LONG_BYTES", 100)
 
 
 def put(node: WorldNode, pairs: dict[bytes, int]) -> Client:
@@ -203,7 +203,7 @@ def test_values_that_do_not_fit_their_body_are_refused() -> None:
 def test_replies_to_forwarded_reads_come_in_messages_of_bounded_size(
     make: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("respkv.shard.requests.REPLY_BYTES_MAX", 1000)
+    monkeypatch.setattr("respkv.shard.pipeline.forward_server.REPLY_BYTES_MAX", 1000)
     world = make(3)
     leader, follower = world.leader(), world.followers()[0]
     monkeypatch.setattr(leader.machine, "read", lambda args: bytes(400))
@@ -232,7 +232,7 @@ def begin_long(cask: Bitcask, key: bytes, value: bytes) -> Any:
 @pytest.fixture
 def _small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("respkv.storage.record.SLICE_BYTES", 3000)
-    monkeypatch.setattr("respkv.storage.reading._PIECE_BYTES", 1000)
+    monkeypatch.setattr("respkv.storage.bitcask.reading._PIECE_BYTES", 1000)
 
 
 @pytest.mark.usefixtures("_small_slices")

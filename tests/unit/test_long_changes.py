@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from respkv.cluster.slots import slot_of
-from respkv.disk import Disk
-from respkv.node import Node
+from respkv.fileio.disk import Disk
+from respkv.node.node import Node
 from tests.unit.nodes import Waiter, alone, serving
 from tests.unit.test_peers import until
 from tests.unit.test_spoiled import run

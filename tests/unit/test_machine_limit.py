@@ -10,7 +10,7 @@ import pytest
 
 from respkv import errors
 from respkv.reply import OK, RespError
-from respkv.shard.runs import LongPut, Ops
+from respkv.shard.protocol.runs import LongPut, Ops
 from tests.unit.one_leader import Leader, leading, puts
 
 LIMIT_BYTES = 20_000
@@ -22,7 +22,7 @@ BIT = 8_000 * 8 - 1  # the last of 8,000 bytes
 def leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Leader]:
     """Its commands may write `LIMIT_BYTES`."""
     monkeypatch.setattr("respkv.keyspace.changes.WRITTEN_BYTES_MAX", LIMIT_BYTES)
-    monkeypatch.setattr("respkv.shard.executor.WRITTEN_BYTES_MAX", LIMIT_BYTES)
+    monkeypatch.setattr("respkv.shard.state.executor.WRITTEN_BYTES_MAX", LIMIT_BYTES)
     with leading(tmp_path / "leader") as leader:
         yield leader
 

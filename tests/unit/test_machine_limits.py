@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from respkv.shard.machine import Machine
+from respkv.shard.state.machine import Machine
 
 
 @pytest.mark.parametrize("args", [[b"GET", b"k"], [b"OBJECT", b"ENCODING", b"k"], [b"MEMORY", b"USAGE", b"k"]])

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from respkv.keyspace.values import InDoubt
-from respkv.shard.transaction import WATCH_OP, exec_args
+from respkv.shard.protocol.transaction import WATCH_OP, exec_args
 from tests.unit.one_leader import Leader, leading
 
 READS = [

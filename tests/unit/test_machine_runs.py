@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from respkv.commands.table import COMMANDS
+from respkv.commands.core.table import COMMANDS
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import EXPIRED, GENERIC, MISS, STRING, Event, Observer
 from respkv.keyspace.usage import Frequency
 from respkv.reply import OK
-from respkv.shard.executor import DamagedCommand, EndedCommand
+from respkv.shard.state.executor import DamagedCommand, EndedCommand
 from tests.unit.one_leader import Leader, damage, leading, ops, puts
 
 

@@ -12,13 +12,13 @@ from msgspec.structs import replace
 from respkv.cluster.topology import Node, Topology
 from respkv.config import load
 from respkv.config.example import EXAMPLE_SECRET, may_found
-from respkv.disk import Disk
+from respkv.fileio.disk import Disk
+from respkv.node import claims, manifest
+from respkv.node.claims import Applied, Claim, State
+from respkv.node.manifest import Run, WrongDirectory
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.raft.log import NO_OP, ShardLog, Standing
-from respkv.shard import claims, manifest
-from respkv.shard.claims import Applied, Claim, State
-from respkv.shard.manifest import Run, WrongDirectory
 
 
 def topology(nodes: int = 3, replicas: int = 3, *, first: int = 1, port: int = 1) -> Topology:

@@ -11,7 +11,7 @@ import pytest
 from respkv.raft.group import Clock, Group
 from respkv.raft.identity import Identity
 from respkv.raft.log import Standing
-from respkv.raft.membership import Membership
+from respkv.raft.rejoin import Membership
 from tests.unit import raft_world
 from tests.unit.forgetful import LOSSES, ForgetfulNode, Trouble
 from tests.unit.raft_world import Broken, World

@@ -16,8 +16,8 @@ import structlog
 
 import respkv
 from respkv import log
-from respkv.histogram import BOUNDS_SECONDS, Histogram
-from respkv.metrics import Metrics
+from respkv.server.metrics.histogram import BOUNDS_SECONDS, Histogram
+from respkv.server.metrics.prometheus import Metrics
 
 
 @pytest.fixture(autouse=True)

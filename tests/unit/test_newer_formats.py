@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from respkv import checkedfile, node
-from respkv.checksum import crc32
 from respkv.cli import check
 from respkv.config import ConfigError, load
-from respkv.disk import Disk
+from respkv.fileio import checkedfile
+from respkv.fileio.checksum import crc32
+from respkv.fileio.disk import Disk
+from respkv.node import manifest, node
 from respkv.raft.journal import Journal
-from respkv.shard import manifest
 from respkv.storage import Bitcask, Damaged, NewerFormat
 from tests.unit.test_manifest import files
 

@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
-from respkv.node import Node
+from respkv.node.node import Node
 
 
 def test_a_node_that_waits_for_its_end_gives_away_what_comes_back_to_it() -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.commands.keys import evict_keys
+from respkv.commands.keys.keys import evict_keys
 from respkv.config.events import events
 from respkv.keyspace.events import EVICTED, GENERIC, Observer
 from tests.unit.one_shard import OneShard

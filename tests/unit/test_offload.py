@@ -14,9 +14,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from respkv import offload
-from respkv.disk import Disk
-from respkv.offload import QUICK_S, REST, SAMPLES, STALL_S, Syncer, Worker
+from respkv.fileio.disk import Disk
+from respkv.system import threads
+from respkv.system.threads import QUICK_S, REST, SAMPLES, STALL_S, Syncer, Worker
 
 Outcomes = list[tuple[int, BaseException | None]]
 Body = Callable[[Syncer], object]
@@ -168,7 +168,7 @@ class Turns:
 @pytest.fixture
 def turns(monkeypatch: pytest.MonkeyPatch) -> Iterator[Turns]:
     disk = TimedDisk()
-    monkeypatch.setattr(offload, "time", SimpleNamespace(monotonic=disk.monotonic))
+    monkeypatch.setattr(threads, "time", SimpleNamespace(monotonic=disk.monotonic))
     turns = Turns(disk)
     yield turns
     turns.syncer.stop()

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from respkv.config.limits import Limit, OutputLimits, output_limits
+from respkv.net.schema import BadMessage
 from respkv.raft.group import Clock
 from respkv.server.events.outbox import Outbox
 from respkv.server.events.peer_messages import ANSWER_S, PUBLISH, TOLD, PeerMessages
-from respkv.shapes import BadMessage
 from tests.unit.running import Wire, eventually, respkv
 
 

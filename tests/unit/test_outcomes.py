@@ -5,9 +5,9 @@ from __future__ import annotations
 from unittest.mock import MagicMock
 
 from respkv import errors
-from respkv.shard.batches import Caller, ClientBatch
-from respkv.shard.outcomes import LEADERS_MAX, Outcomes
-from respkv.shard.runs import Ops
+from respkv.shard.pipeline.batcher import Caller, ClientBatch
+from respkv.shard.pipeline.inflight import LEADERS_MAX, Outcomes
+from respkv.shard.protocol.runs import Ops
 
 
 def test_commands_that_no_leader_copes_with_are_given_up_in_the_end() -> None:

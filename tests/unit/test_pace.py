@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from respkv.shard.leading import HELD_BYTES_MAX
-from respkv.shard.pace import PATIENCE_S, TRUSTED, Pace
+from respkv.shard.pipeline.leader import HELD_BYTES_MAX
+from respkv.shard.pipeline.pace import PATIENCE_S, TRUSTED, Pace
 from tests.unit.nodes import Waiter, alone, serving
 from tests.unit.raft_world import World, writes
 from tests.unit.worlds import idle, outcome, worlds

@@ -10,10 +10,10 @@ from typing import Any
 import hiredis
 import pytest
 
+from respkv.admin.transfer.pieces import restoring
 from respkv.keyspace import rdb
 from respkv.keyspace.values import SET, STRING
 from respkv.reply import RespError
-from respkv.transfer.pieces import restoring
 from tests.unit.one_shard import NOW_MS, OneShard
 
 WORDS = [b"%d " % number + Random(number).randbytes(100) for number in range(6000)]

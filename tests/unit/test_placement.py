@@ -6,7 +6,7 @@ from math import ceil
 
 import pytest
 
-from respkv.shard.placement import BUSY_PER_S, LOOK_S, LOOKS, QUIET_S, REST_S, Placement
+from respkv.shard.replica.placement import BUSY_PER_S, LOOK_S, LOOKS, QUIET_S, REST_S, Placement
 
 REPLICAS = ("a", "b", "c")
 LONG = ceil(QUIET_S / LOOK_S)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from respkv import Server, overview
+from respkv import Server
+from respkv.admin import overview
+from respkv.admin.overview import NodeStatus
 from respkv.cli import main, status
-from respkv.overview import NodeStatus
 from respkv.printable import printable
 
 TEXT = "a\x1b[2J:100:[/b][red]\x9b\r\u202e"

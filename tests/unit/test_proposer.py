@@ -9,17 +9,17 @@ from typing import Any
 import pytest
 
 from respkv import errors
-from respkv.commands.table import Growth
+from respkv.commands.core.table import Growth
 from respkv.keyspace.events import Observer
 from respkv.raft.messages import ACK, APPEND, TIMEOUT_NOW
-from respkv.shard.executor import DamagedCommand
-from respkv.shard.long import LONG_BYTES
-from respkv.shard.outcomes import IN_FLIGHT_MAX
-from respkv.shard.proposer import EXPIRED_MAX
-from respkv.shard.refusal import Refusal
-from respkv.shard.requests import Forwarded
-from respkv.shard.runs import Ops
-from respkv.shard.validation import FORWARD, FORWARD_LONG, FORWARDED, READ
+from respkv.shard.handle import EXPIRED_MAX
+from respkv.shard.pipeline.admission import Refusal
+from respkv.shard.pipeline.forward_server import Forwarded
+from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX
+from respkv.shard.protocol.large_values import LONG_BYTES
+from respkv.shard.protocol.messages import FORWARD, FORWARD_LONG, FORWARDED, READ
+from respkv.shard.protocol.runs import Ops
+from respkv.shard.state.executor import DamagedCommand
 from respkv.storage.errors import Damaged
 from tests.unit.raft_world import Client, World, WorldNode, reads, writes
 from tests.unit.worlds import idle, outcome, watch, worlds
@@ -339,7 +339,7 @@ def test_a_forwarded_batch_is_known_to_be_applied_from_the_own_log_when_the_lead
 def test_replies_that_are_too_long_for_the_log_are_lost_with_the_link_to_the_leader(
     make: Callable[..., World], monkeypatch: pytest.MonkeyPatch, first: str
 ) -> None:
-    monkeypatch.setattr("respkv.shard.entry.REPLIES_BYTES_MAX", 1)
+    monkeypatch.setattr("respkv.shard.protocol.entry.REPLIES_BYTES_MAX", 1)
     world = make()
     leader = world.leader()
     world.settle(0.3)

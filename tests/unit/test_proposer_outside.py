@@ -8,9 +8,9 @@ import pytest
 
 from respkv.cluster.topology import Shard
 from respkv.reply import RespError
-from respkv.shard.proposer import Proposer
-from respkv.shard.runs import Ops, encode_runs
-from respkv.shard.validation import FORWARD, FORWARDED, READ, READ_DONE
+from respkv.shard.handle import Proposer
+from respkv.shard.protocol.messages import FORWARD, FORWARDED, READ, READ_DONE
+from respkv.shard.protocol.runs import Ops, encode_runs
 from tests.unit.raft_world import Client
 from tests.unit.worlds import outcome
 

@@ -14,9 +14,9 @@ import pytest
 from respkv.keyspace.values import InDoubt
 from respkv.raft.messages import ACK
 from respkv.reply import LongBulk, RespError
-from respkv.shard.long import LONG_BYTES
-from respkv.shard.requests import Forwarded
-from respkv.shard.validation import FAILED, FORWARDED, READ_DONE, REFUSED
+from respkv.shard.pipeline.forward_server import Forwarded
+from respkv.shard.protocol.large_values import LONG_BYTES
+from respkv.shard.protocol.messages import FAILED, FORWARDED, READ_DONE, REFUSED
 from tests.unit.raft_world import Client, Recorder, World, reads, writes
 from tests.unit.worlds import idle, outcome, worlds
 

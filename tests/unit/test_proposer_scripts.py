@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.shard.validation import FORWARD, FORWARDED
+from respkv.shard.protocol.messages import FORWARD, FORWARDED
 from tests.unit.raft_world import Client, World
 from tests.unit.worlds import worlds
 

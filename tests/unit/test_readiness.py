@@ -13,7 +13,7 @@ from respkv.config import Config
 from respkv.raft.clock import Clock
 from respkv.server.metrics import probes
 from respkv.server.metrics.readiness import GRACE_TIMEOUTS, Readiness
-from respkv.shard.batches import finish
+from respkv.shard.pipeline.batcher import finish
 
 GRACE_S = GRACE_TIMEOUTS * Config.election_timeout_ms / 1000
 

@@ -8,13 +8,13 @@ import pytest
 
 import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv import errors
-from respkv.commands.table import Growth
+from respkv.commands.core.table import Growth
 from respkv.reply import RespError
-from respkv.shard.batches import Caller, ClientBatch
-from respkv.shard.operations import EVICT_OP, EXPIRE_OP, SYSTEM_OP
-from respkv.shard.refusal import Refusal, growth_of, growth_of_runs, reduce, strictest
-from respkv.shard.runs import BY_OP, LongPut, Ops, Puts
-from respkv.shard.transaction import WATCH_OP, exec_args
+from respkv.shard.pipeline.admission import Refusal, growth_of, growth_of_runs, reduce, strictest
+from respkv.shard.pipeline.batcher import Caller, ClientBatch
+from respkv.shard.protocol.operations import EVICT_OP, EXPIRE_OP, SYSTEM_OP
+from respkv.shard.protocol.runs import BY_OP, LongPut, Ops, Puts
+from respkv.shard.protocol.transaction import WATCH_OP, exec_args
 
 DEL, EXPIRE, INCR, GET = [b"DEL", b"k"], [b"EXPIRE", b"k", b"9"], [b"INCR", b"k"], [b"GET", b"k"]
 RENAME = [b"RENAME", b"k", b"l"]

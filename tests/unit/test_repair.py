@@ -13,12 +13,12 @@ import pytest
 
 from respkv.cluster.topology import Shard
 from respkv.config import Config, load
-from respkv.disk import Disk
+from respkv.fileio.disk import Disk
 from respkv.raft.journal import ForeignJournal, Journal, JournalInUse
 from respkv.raft.log import Standing
 from respkv.raft.segment import JournalDamaged
-from respkv.shard.batches import Caller
-from respkv.shard.repair import StartError, open_journal, put_aside
+from respkv.shard.pipeline.batcher import Caller
+from respkv.shard.replica.repair import StartError, open_journal, put_aside
 from tests.unit.test_disk_faults import lay_out, make_replica
 
 ALONE = Shard(0, (0,), ("n1",))

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.disk import Disk, make_directory, replace_file
+from respkv.fileio.disk import Disk, make_directory, replace_file
 from tests.sim.disk import Died, SimDisk
 from tests.unit.running import Wire, respkv
 

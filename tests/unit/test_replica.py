@@ -15,13 +15,13 @@ from respkv import errors
 from respkv.cluster.slots import SLOTS, slot_of
 from respkv.cluster.topology import Shard
 from respkv.config import Config, load
-from respkv.disk import Disk
+from respkv.fileio.disk import Disk
 from respkv.keyspace.system import LAYOUT
 from respkv.raft.journal import Journal
 from respkv.raft.log import Standing
 from respkv.raft.messages import APPEND, SNAPSHOT_ACK, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END
-from respkv.shard.repair import StartError
-from respkv.shard.replica import Replica
+from respkv.shard.replica.repair import StartError
+from respkv.shard.replica.replica import Replica
 from respkv.storage import Bitcask, Damaged
 from respkv.storage.batch import Columns
 from respkv.storage.record import encode_puts

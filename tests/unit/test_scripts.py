@@ -17,11 +17,11 @@ import redis
 
 from respkv.keyspace.system import LAYOUT, USERS, script_key, system_key
 from respkv.scripting.watchdog import EXIT_STATUS
-from respkv.shard.executor import EndedCommand, Result
-from respkv.shard.machine import Machine
-from respkv.shard.runs import Ops
-from respkv.shard.scripts import Running
-from respkv.storage.bitcask import Bitcask
+from respkv.shard.protocol.runs import Ops
+from respkv.shard.state.executor import EndedCommand, Result
+from respkv.shard.state.machine import Machine
+from respkv.shard.state.scripts import Running
+from respkv.storage.bitcask.bitcask import Bitcask
 from tests.cluster import ROOT, NodeProcess, TestCluster, running_cluster, wait_until
 from tests.unit.running import Wire, respkv
 
@@ -263,7 +263,7 @@ def shard(tmp_path: Path) -> Iterator[Shard]:
 
 
 def test_texts_that_were_not_used_for_long_make_room(shard: Shard, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("respkv.shard.scripts.TEXTS_BYTES_MAX", 2000)
+    monkeypatch.setattr("respkv.shard.state.scripts.TEXTS_BYTES_MAX", 2000)
     names = [shard(b"SCRIPT", b"LOAD", b"return '%09d'" % number) for number in range(40)]
     known = shard(b"SCRIPT", b"EXISTS", *names)
     assert known[-1] == 1

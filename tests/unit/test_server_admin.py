@@ -9,9 +9,9 @@ from collections.abc import Iterator
 import hiredis
 import pytest
 
-from respkv.client import parse_info, parse_shards
-from respkv.commands.describe import children
-from respkv.commands.table import all_specs
+from respkv.admin.client import parse_info, parse_shards
+from respkv.commands.core.describe import children
+from respkv.commands.core.table import all_specs
 from tests.unit.running import Wire, eventually, respkv
 
 

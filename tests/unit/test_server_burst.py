@@ -9,8 +9,8 @@ from typing import Any, cast
 import pytest
 
 from respkv import errors
-from respkv.commands.spread import Spread
-from respkv.commands.table import COMMANDS
+from respkv.commands.core.fanout import Spread
+from respkv.commands.core.table import COMMANDS
 from respkv.reply import LongBulk
 from respkv.server.clients.connection import Connection
 from respkv.server.dispatch.execution import Steps

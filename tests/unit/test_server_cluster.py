@@ -12,7 +12,7 @@ import pytest
 from redis import Redis
 from redis.cluster import RedisCluster
 
-from respkv.client import parse_info
+from respkv.admin.client import parse_info
 from respkv.cluster.slots import SLOTS, slot_of
 from respkv.cluster.topology import redis_id
 from tests.unit.running import HOST, Wire, eventually, respkv, respkv_cluster

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from respkv.client import parse_info
+from respkv.admin.client import parse_info
 from respkv.server.clients.connection import BURST_COMMANDS, PIECES_MAX
 from respkv.server.limits.fairness import SHARE_S, TURN_S, Shares
 from tests.unit.running import Wire, eventually, respkv

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import respkv.commands
-from respkv.commands.table import COMMANDS
-from respkv.server.clients.runner import keyed_commands
+from respkv.commands.core.table import COMMANDS
+from respkv.server.clients.pipeline import keyed_commands
 from tests.unit.running import Wire, respkv
 
 CONVERSATION = (

@@ -13,7 +13,7 @@ from pathlib import Path
 import hiredis
 import pytest
 
-from respkv.client import parse_info
+from respkv.admin.client import parse_info
 from respkv.config import Config, ConfigError, load
 from respkv.config.limits import Limit
 from respkv.config.rewrite import rewritten

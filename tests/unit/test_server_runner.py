@@ -10,21 +10,21 @@ import pytest
 
 from respkv import errors
 from respkv.cluster.slots import SLOTS, slot_of
-from respkv.commands.table import COMMANDS
+from respkv.commands.core.table import COMMANDS
 from respkv.keyspace.values import InDoubt
 from respkv.raft.clock import Clock
 from respkv.reply import OK, RespError
 from respkv.resp.limits import Limits
 from respkv.server import server as server_module
-from respkv.server.clients import runner as runner_module
+from respkv.server.clients import pipeline as runner_module
 from respkv.server.clients.connection import SHORT_BYTES, Connection
-from respkv.server.clients.runner import Runner
+from respkv.server.clients.pipeline import Runner
 from respkv.server.limits.fairness import FOREVER, Shares
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import COSTLY_S, Timekeeper
 from respkv.server.server import drop
 from respkv.server.session.bursts import Pushed, Singles
-from respkv.shard.batches import Gathering, Nobody
+from respkv.shard.pipeline.batcher import Gathering, Nobody
 from respkv.storage.cache import ReadCache
 from respkv.storage.errors import Damaged
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from respkv.commands.describe import children
-from respkv.commands.table import Spec, all_specs, find
+from respkv.commands.core.describe import children
+from respkv.commands.core.table import Spec, all_specs, find
 from respkv.server.commands.cluster import REFUSED
 from tests.unit.running import Wire, eventually, redis, respkv
 

@@ -14,7 +14,7 @@ import pytest
 
 from respkv.cluster.slots import slot_of
 from respkv.cluster.topology import Node, Topology
-from respkv.commands.table import COMMANDS
+from respkv.commands.core.table import COMMANDS
 from respkv.reply import RespError
 from respkv.server.commands.transactions import WATCHED_MAX
 from respkv.server.dispatch.queue import Queue

@@ -10,16 +10,16 @@ from typing import Any
 
 import pytest
 
-from respkv.commands.table import Growth
+from respkv.commands.core.table import Growth
 from respkv.config import Config
 from respkv.config.live import Live
-from respkv.disk import Disk
+from respkv.fileio.disk import Disk
 from respkv.keyspace.system import SystemRecord
+from respkv.net.schema import BadMessage
 from respkv.reply import OK, Reply, RespError
-from respkv.server.limits.access import Access
-from respkv.server.limits.users import USERS_HAVE, USERS_TELL, SharedUsers
-from respkv.shapes import BadMessage
-from respkv.shard.refusal import Refusal
+from respkv.server.auth.access import Access
+from respkv.server.auth.users import USERS_HAVE, USERS_TELL, SharedUsers
+from respkv.shard.pipeline.admission import Refusal
 
 ALICE = b"user alice on nopass resetchannels -@all\n"
 BOB = b"user bob off resetchannels -@all\n"

@@ -22,7 +22,7 @@ LIVED_THROUGH = ("HUP", "USR1", "USR2", "ALRM", "PIPE", "WINCH", "CHLD")
 SLOW = """
 import sys, time
 from respkv.cli import main
-from respkv.node import Node
+from respkv.node.node import Node
 def read_much(self):
     print("reading", flush=True)
     time.sleep(60)
@@ -33,7 +33,7 @@ sys.exit(main(sys.argv[1:]))
 BUSY = """
 import sys
 from respkv.cli import main
-from respkv.node import Node
+from respkv.node.node import Node
 Node._busy = lambda self: True
 sys.exit(main(sys.argv[1:]))
 """

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from respkv.commands.table import COMMANDS
+from respkv.commands.core.table import COMMANDS
 from respkv.config import Config
 from respkv.raft.clock import Clock
 from respkv.server.events.monitor import redacted

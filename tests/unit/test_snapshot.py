@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from respkv.disk import Disk
+from respkv.fileio.disk import Disk
 from respkv.raft.messages import SNAPSHOT_ACK, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END
 from respkv.raft.snapshot import (
     CHUNK_BYTES,
@@ -23,7 +23,7 @@ from respkv.raft.snapshot import (
     SnapshotSender,
     remove_leftovers,
 )
-from respkv.shard.snapshots import CATCH_UP_S, RETRY_MAX_S, RETRY_S, Snapshots
+from respkv.shard.replica.snapshots import CATCH_UP_S, RETRY_MAX_S, RETRY_S, Snapshots
 
 
 @dataclass

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.node import Node
+from respkv.node.node import Node
 from tests.unit.nodes import Waiter, alone, serving
 from tests.unit.one_leader import damage
 from tests.unit.test_turn import cluster

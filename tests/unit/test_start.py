@@ -17,8 +17,8 @@ TELLING = (
     "import atexit, sys; atexit.register(lambda: print(*sys.modules)); from respkv.cli import main; sys.exit(main())"
 )
 OF_OTHERS = {
-    "cyclopts", "respkv.cli.commands", "respkv.cli.status", "respkv.client",  # what a person asks for
-    "prometheus_client", "wsgiref", "http", "email", "respkv.metrics",  # the endpoint for metrics
+    "cyclopts", "respkv.cli.commands", "respkv.cli.status", "respkv.admin.client",  # what a person asks for
+    "prometheus_client", "wsgiref", "http", "email", "respkv.server.metrics.prometheus",  # the endpoint for metrics
     "tomlkit", "respkv.config.rewrite",  # CONFIG REWRITE
     "multiprocessing", "hypothesis", "pytest", "unittest",
 }  # fmt: skip
@@ -36,7 +36,7 @@ def test_a_server_imports_nothing_that_only_others_need(tmp_path: Path) -> None:
         finally:
             node.terminate()
         modules = set(node.communicate()[0].split())
-    assert "respkv.node" in modules
+    assert "respkv.node.node" in modules
     assert modules & OF_OTHERS == set()
 
 

@@ -14,10 +14,11 @@ from pathlib import Path
 
 import pytest
 
-from respkv.disk import Disk
-from respkv.storage import Bitcask, Damaged, Failed, Locked, Record, check, encode_puts, merge
-from respkv.storage.frame import SEAL_MAGIC
-from respkv.storage.keydir import locate, locate_all
+from respkv.fileio.disk import Disk
+from respkv.storage import Bitcask, Damaged, Failed, Locked, Record, check, encode_puts
+from respkv.storage.bitcask import merge
+from respkv.storage.bitcask.frame import SEAL_MAGIC
+from respkv.storage.bitcask.keydir import locate, locate_all
 
 
 class QuickDisk(Disk):

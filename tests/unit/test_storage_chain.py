@@ -13,12 +13,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from respkv.storage import Bitcask, Damaged, Record, batch, bitcask, chain, check, live, merge, record
+from respkv.storage import Bitcask, Damaged, Record, batch, check, record
 from respkv.storage.batch import Patch
-from respkv.storage.chain import CHAIN_MIN, EXPIRY_MAX, links
+from respkv.storage.bitcask import bitcask, chain, live, merge
+from respkv.storage.bitcask.chain import CHAIN_MIN, EXPIRY_MAX, links
+from respkv.storage.bitcask.frame import FILE_HEAD_BYTES
+from respkv.storage.bitcask.keydir import locate, offset_of
 from respkv.storage.columns import SIZE_MASK
-from respkv.storage.frame import FILE_HEAD_BYTES
-from respkv.storage.keydir import locate, offset_of
 from tests.unit.test_storage_recovery import QuickDisk, abandon, contents
 
 KEY = b"key"

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from respkv.storage import Bitcask, Damaged, check, encode_puts, maintenance, merge, slices
+from respkv.storage import Bitcask, Damaged, check, encode_puts
+from respkv.storage.bitcask import maintenance, merge, slices
 from respkv.storage.columns import LARGE_BYTES
 from tests.unit.test_storage_bitcask import QuickDisk, contents
 

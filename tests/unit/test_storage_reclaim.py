@@ -7,7 +7,8 @@ import os
 from itertools import pairwise
 from pathlib import Path
 
-from respkv.storage import Bitcask, check, maintenance
+from respkv.storage import Bitcask, check
+from respkv.storage.bitcask import maintenance
 from tests.unit.test_storage_bitcask import QuickDisk, contents
 from tests.unit.test_storage_merge import keep_up
 

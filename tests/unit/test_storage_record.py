@@ -9,10 +9,18 @@ from zlib import crc32
 
 import pytest
 
-from respkv.disk import Disk
-from respkv.storage import Bitcask, columns, hint, record
-from respkv.storage.datafile import DataFile, Name
-from respkv.storage.frame import FILE_HEAD_BYTES, FRAME_HEAD_BYTES, SEAL_MAGIC, FileHead, decode_head, encode_head
+from respkv.fileio.disk import Disk
+from respkv.storage import Bitcask, columns, record
+from respkv.storage.bitcask import hint
+from respkv.storage.bitcask.datafile import DataFile, Name
+from respkv.storage.bitcask.frame import (
+    FILE_HEAD_BYTES,
+    FRAME_HEAD_BYTES,
+    SEAL_MAGIC,
+    FileHead,
+    decode_head,
+    encode_head,
+)
 
 
 def test_a_record_is_header_key_value_and_a_checksum_over_all_of_it() -> None:

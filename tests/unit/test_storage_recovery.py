@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from respkv.disk import Disk
+from respkv.fileio.disk import Disk
 from respkv.storage import Bitcask, Damaged, Record, check
-from respkv.storage.frame import FILE_HEAD_BYTES, FRAME_HEAD_BYTES, frames
+from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FRAME_HEAD_BYTES, frames
 
 State = dict[bytes, Record | None]
 

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from respkv.disk import Disk
+from respkv.fileio.disk import Disk
 from respkv.storage import Bitcask
-from respkv.storage.keydir import locate
+from respkv.storage.bitcask.keydir import locate
+from respkv.storage.bitcask.tail import Tail
 from respkv.storage.record import encode_puts
-from respkv.storage.tail import Tail
 
 SIZE = 4096
 

@@ -16,8 +16,8 @@ import pytest
 from respkv.cli import main
 from respkv.cli.supervisor import node_environment
 from respkv.config import ConfigError
-from respkv.disk import Disk
-from respkv.offload import THREADS, check_threads
+from respkv.fileio.disk import Disk
+from respkv.system.threads import THREADS, check_threads
 from tests.unit.running import ROOT, Wire, eventually, free_ports
 
 ENVIRONMENT = {key: value for key, value in os.environ.items() if key != "PYTHONUNBUFFERED"} | {"PYTHONPATH": str(ROOT)}

@@ -11,8 +11,8 @@ import redis
 
 from respkv.keyspace.suspension import TooLong
 from respkv.keyspace.usage import LFU_INIT, Frequency
-from respkv.shard.runs import Ops, sent_by
-from respkv.shard.transaction import exec_args
+from respkv.shard.protocol.runs import Ops, sent_by
+from respkv.shard.protocol.transaction import exec_args
 from tests.cluster import NodeProcess, running_cluster, wait_until
 from tests.unit.one_leader import leading
 from tests.unit.running import Wire

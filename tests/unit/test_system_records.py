@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from respkv.cluster.slots import slot_of
 from respkv.keyspace.system import NONE, RECORDS_BUCKET, SystemRecord, bucket_of, system_key
 from respkv.keyspace.values import KEY_BYTES_MAX
-from respkv.shard.machine import Machine
-from respkv.shard.operations import system_op
-from respkv.shard.runs import Ops
-from respkv.storage.bitcask import Bitcask
+from respkv.shard.protocol.operations import system_op
+from respkv.shard.protocol.runs import Ops
+from respkv.shard.state.machine import Machine
+from respkv.storage.bitcask.bitcask import Bitcask
 from tests.unit.one_leader import Leader, leading
 from tests.unit.one_shard import writing
 

@@ -14,9 +14,9 @@ from respkv.keyspace import rdb
 from respkv.keyspace.values import STRING
 from respkv.raft.clock import Clock
 from respkv.reply import OK
-from respkv.shard.machine import Machine
-from respkv.shard.runs import BY_OP, Ops
-from respkv.shard.transaction import exec_args
+from respkv.shard.protocol.runs import BY_OP, Ops
+from respkv.shard.protocol.transaction import exec_args
+from respkv.shard.state.machine import Machine
 from tests.unit.one_leader import Leader
 
 UNIX_S = 1_700_000_000.0

@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from respkv import tls
 from respkv.config import ConfigError, load
+from respkv.net import tls
 
 
 @pytest.fixture

@@ -9,11 +9,11 @@ import pytest
 
 from respkv.raft.group import Clock
 from respkv.reply import NULL_ARRAY, OK, RespError
-from respkv.shard import watches
-from respkv.shard.machine import Machine
-from respkv.shard.operations import EXPIRE_OP
-from respkv.shard.runs import LongPut, Ops
-from respkv.shard.transaction import EXEC_OP, WATCH_OP, Transaction, Watched, exec_args
+from respkv.shard.protocol.operations import EXPIRE_OP
+from respkv.shard.protocol.runs import LongPut, Ops
+from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Transaction, Watched, exec_args
+from respkv.shard.state import watches
+from respkv.shard.state.machine import Machine
 from tests.unit.one_leader import Leader, leading, ops, puts, transaction, watched
 
 

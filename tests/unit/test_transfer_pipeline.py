@@ -9,9 +9,9 @@ from collections.abc import Sequence
 import hiredis
 import pytest
 
-from respkv.client import Address
-from respkv.transfer import pipeline
-from respkv.transfer.pipeline import ReadingPipeline
+from respkv.admin.client import Address
+from respkv.admin.transfer import pipeline
+from respkv.admin.transfer.pipeline import ReadingPipeline
 
 
 def answer(listener: socket.socket, replies: Sequence[bytes], asked: list[bytes]) -> None:

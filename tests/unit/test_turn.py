@@ -14,13 +14,15 @@ from respkv.cli.cluster import Wanted
 from respkv.cli.cluster import run as write_cluster
 from respkv.cluster.slots import slot_of
 from respkv.config import Config, load
-from respkv.node import SYNC_BYTES_AT_ONCE, Node
+from respkv.node.node import SYNC_BYTES_AT_ONCE, Node
 from respkv.raft.clock import Clock
 from respkv.raft.messages import ACK
-from respkv.shard import applying, executor, validation
-from respkv.shard.applying import DECODED_MAX, Applying
-from respkv.shard.entry import Entry, decode_entry, encode_entry
-from respkv.shard.outcomes import Outcomes
+from respkv.shard.pipeline import applier as applying
+from respkv.shard.pipeline.applier import DECODED_MAX, Applying
+from respkv.shard.pipeline.inflight import Outcomes
+from respkv.shard.protocol import messages as validation
+from respkv.shard.protocol.entry import Entry, decode_entry, encode_entry
+from respkv.shard.state import executor
 from tests.unit.nodes import Waiter, alone, serving
 from tests.unit.test_cli import free_ports
 from tests.unit.test_peers import until

@@ -12,11 +12,12 @@ import pytest
 
 from respkv.cluster.topology import Shard
 from respkv.config import load
-from respkv.disk import Disk
+from respkv.fileio.disk import Disk
 from respkv.raft.journal import Journal
-from respkv.shard import upkeep
-from respkv.shard.replica import Replica
-from respkv.storage import Damaged, slices
+from respkv.shard.replica import maintenance
+from respkv.shard.replica.replica import Replica
+from respkv.storage import Damaged
+from respkv.storage.bitcask import slices
 from respkv.storage.record import encode_puts
 
 FRAME_RECORDS = 10
@@ -45,7 +46,7 @@ class Paced:
 @pytest.fixture
 def replica(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Replica]:
     """Of one node; time stands still, so nothing is due by the clock."""
-    monkeypatch.setattr(upkeep, "SYNC_EVERY_BYTES", SYNC_BYTES)
+    monkeypatch.setattr(maintenance, "SYNC_EVERY_BYTES", SYNC_BYTES)
     monkeypatch.setattr(slices, "SLICE_RECORDS", FRAME_RECORDS)
     sizes = {"segment-bytes": "64kb", "journal-keep-bytes": str(KEEP_BYTES), "journal-segment-bytes": "64kb"}
     config = load(environ={}, flags={"dir": str(tmp_path), **sizes})
@@ -171,10 +172,10 @@ def test_the_log_is_not_trimmed_beyond_a_snapshot_under_way(
 def test_a_snapshot_that_does_not_come_through_cannot_make_the_log_grow_without_end(
     replica: Replica, held_from: int
 ) -> None:
-    base = trimmed_to(replica, 2 * upkeep.KEEP_TIMES_MAX * KEEP_ENTRIES)
-    assert base == replica.cask.applied - upkeep.KEEP_TIMES_MAX * KEEP_ENTRIES
+    base = trimmed_to(replica, 2 * maintenance.KEEP_TIMES_MAX * KEEP_ENTRIES)
+    assert base == replica.cask.applied - maintenance.KEEP_TIMES_MAX * KEEP_ENTRIES
     config = replica._config
-    most = upkeep.KEEP_TIMES_MAX * config.journal_keep_bytes + 4 * config.journal_segment_bytes
+    most = maintenance.KEEP_TIMES_MAX * config.journal_keep_bytes + 4 * config.journal_segment_bytes
     assert replica._journal.file_bytes <= most
 
 
@@ -186,7 +187,7 @@ def test_a_shard_that_holds_old_segments_for_a_snapshot_lets_them_go_when_others
     size = 0
     monkeypatch.setattr(Journal, "file_bytes", property(lambda _: size))
     monkeypatch.setattr(replica._journal, "pinned", lambda: {0: applied})
-    size = 2 * config.journal_segment_bytes + upkeep.KEEP_TIMES_MAX * config.journal_keep_bytes
+    size = 2 * config.journal_segment_bytes + maintenance.KEEP_TIMES_MAX * config.journal_keep_bytes
     replica.upkeep._trim()
     assert replica.group.log.base_index <= held_from
     size += 1

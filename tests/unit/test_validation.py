@@ -9,19 +9,19 @@ from typing import Any
 import pytest
 
 from respkv.keyspace.system import BUCKETS
+from respkv.net.schema import BadMessage
 from respkv.raft import messages
 from respkv.raft import validation as raft_validation
+from respkv.raft.chunking import LAST, PIECE
 from respkv.raft.log import NO_OP, ShardLog
-from respkv.raft.long import LAST, PIECE
 from respkv.reply import LongBulk, OrderedSet, Pairs, RespError, Simple, Verbatim
-from respkv.shapes import BadMessage
-from respkv.shard import validation
-from respkv.shard.entry import Origin, Written, encode_entry, encode_replies
-from respkv.shard.legacy import Guarded
-from respkv.shard.machine import Machine
-from respkv.shard.operations import EXPIRE_OP
-from respkv.shard.runs import LongPut, Ops, Puts, encode_runs
-from respkv.shard.transaction import EXEC_OP, Watched, exec_args
+from respkv.shard.protocol import messages as validation
+from respkv.shard.protocol.entry import Origin, Written, encode_entry, encode_replies
+from respkv.shard.protocol.operations import EXPIRE_OP
+from respkv.shard.protocol.runs import LongPut, Ops, Puts, encode_runs
+from respkv.shard.protocol.transaction import EXEC_OP, Watched, exec_args
+from respkv.shard.state.legacy import Guarded
+from respkv.shard.state.machine import Machine
 from respkv.storage.batch import CLEAR_FIELD, TOMBSTONE_FIELD
 from respkv.storage.record import CLEAR_RECORD, encode_puts
 from tests.unit.one_leader import old_entry

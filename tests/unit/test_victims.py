@@ -8,7 +8,7 @@ from typing import ClassVar
 
 import pytest
 
-from respkv.commands.keys import evict_keys
+from respkv.commands.keys.keys import evict_keys
 from respkv.keyspace import usage as usage_module
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.orphans import Orphans, remove_orphans

@@ -11,7 +11,7 @@ import pytest
 from respkv.raft.group import Clock
 from respkv.raft.messages import ACK, APPEND
 from respkv.reply import RespError
-from respkv.shard.transaction import Watched
+from respkv.shard.protocol.transaction import Watched
 from tests.unit.raft_world import Client, World, WorldNode
 
 

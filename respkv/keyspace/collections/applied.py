@@ -16,7 +16,7 @@ from respkv.keyspace.collections.memory import Pages
 from respkv.keyspace.collections.streams import StreamValue
 from respkv.keyspace.collections.values import Collection, Mapping
 from respkv.keyspace.values import PARTED
-from respkv.storage.bitcask import Bitcask
+from respkv.storage.bitcask.bitcask import Bitcask
 
 MEMORY_BYTES: Final = 8 << 20
 

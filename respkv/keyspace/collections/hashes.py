@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from respkv.checksum import crc32
+from respkv.fileio.checksum import crc32
 from respkv.keyspace.collections.pages import Fields, earliest
 from respkv.keyspace.collections.tree import Node, Root, count_items
 from respkv.keyspace.collections.values import Mapping

@@ -24,8 +24,8 @@ from respkv.keyspace.suspension import Check
 from respkv.keyspace.system import FAMILY_BYTES, TYPE, part_key, timer_key
 from respkv.keyspace.values import HASH, LIST, PARTED, SET, SORTED_SET, STREAM, InDoubt
 from respkv.storage.batch import GONE, Batch, is_expiry
-from respkv.storage.bitcask import Bitcask
-from respkv.storage.chain import newest
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.bitcask.chain import newest
 from respkv.storage.errors import Damaged
 from respkv.storage.record import Record
 

@@ -1,7 +1,7 @@
 """Parts of large collections that are gone.
 
 DEL, SET over it, or an expiry removes the root of a collection alone, whatever its size. The leader finds what is left
-of it afterwards, and removes that by entries of their own, a few parts at a time (`respkv.shard.cleanup`).
+of it afterwards, and removes that by entries of their own, a few parts at a time (`respkv.shard.replica.gc`).
 
 All parts are gone over at the start and when something is gone. Otherwise collections are known by their names.
 """
@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final
 from respkv.keyspace.collections.pages import decode
 from respkv.keyspace.system import PARTS_BUCKET, is_name, part_of
 from respkv.keyspace.values import PARTED
-from respkv.storage.bitcask import Bitcask
-from respkv.storage.chain import links
+from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.bitcask.chain import links
 
 if TYPE_CHECKING:
     from respkv.keyspace.db import Db

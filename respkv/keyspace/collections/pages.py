@@ -1,6 +1,6 @@
 """Pages: what one record of a collection holds, in memory, and what has changed since it was written.
 
-A record is an *image* of the whole page, or a delta (`respkv.storage.chain`): operations on what was there before, in
+A record is an *image* of the whole page, or a delta (`respkv.storage.bitcask.chain`): operations on what was there before, in
 order. All of it is MessagePack.
 
 | page     | holds                                         | image                      | operations            |
@@ -25,10 +25,10 @@ from typing import Any, ClassVar, Final, Self, TypeVar
 
 import msgspec
 
-from respkv.checksum import crc32
+from respkv.fileio.checksum import crc32
 from respkv.keyspace.suspension import Check, in_pieces, sorted_in_pieces
 from respkv.keyspace.values import HASH, SET
-from respkv.storage.chain import EXPIRY_MAX, flagged
+from respkv.storage.bitcask.chain import EXPIRY_MAX, flagged
 from respkv.storage.record import Record
 
 PAGE_ITEMS_MAX = 512

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from respkv.checksum import crc32
+from respkv.fileio.checksum import crc32
 from respkv.keyspace.collections.pages import Fields, Order, Page, Ranks
 from respkv.keyspace.collections.tree import Root, count_items
 from respkv.keyspace.collections.values import Mapping

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
-from respkv.checksum import crc32
+from respkv.fileio.checksum import crc32
 from respkv.keyspace.collections.pages import Bound, Fields, Page
 from respkv.keyspace.collections.tree import Node, Path, Root, count_items
 from respkv.keyspace.suspension import in_pieces

@@ -1,6 +1,6 @@
 """A client's connection: bytes in, commands run in order, replies out in order.
 
-What one readable event brings waits for the turn if it is short. `respkv.server.clients.runner` runs the commands, in
+What one readable event brings waits for the turn if it is short. `respkv.server.clients.pipeline` runs the commands, in
 pieces if there are many. What is answered at once is written at once; otherwise it waits in line as a `Burst`, and is
 written, with those behind it, when its last reply has come.
 

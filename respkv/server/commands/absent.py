@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from respkv import REDIS_VERSION, errors
-from respkv.commands.table import KeySpec, command
+from respkv.commands.core.table import KeySpec, command
 from respkv.reply import OK, Reply, Verbatim
 from respkv.server.commands.containers import container, declare_help
 from respkv.server.dispatch.router import Call

@@ -1,6 +1,6 @@
 """ACL: who may log in, and what they may do.
 
-A change is a change of the cluster's (`respkv.server.limits.users`): its reply comes when all nodes that can be reached
+A change is a change of the cluster's (`respkv.server.auth.users`): its reply comes when all nodes that can be reached
 enforce it, and nothing that the client sends behind it runs before. What is asked (LIST, GETUSER, ...) is answered from
 what this node enforces. LOAD and SAVE read and write the `aclfile` of this node; what LOAD finds there becomes the
 users of all nodes. The log is that of this node.
@@ -19,13 +19,13 @@ from respkv.acl.catalog import known_specs
 from respkv.acl.selector import COMMAND, KEY, Selector
 from respkv.acl.user import DEFAULT
 from respkv.acl.users import Users, UsersError
-from respkv.commands.args import integer
-from respkv.commands.table import CATEGORIES, command, resolve
-from respkv.disk import replace_file
+from respkv.commands.core.args import integer
+from respkv.commands.core.table import CATEGORIES, command, resolve
+from respkv.fileio.disk import replace_file
 from respkv.reply import OK, OrderedSet, Reply, RespError
+from respkv.server.auth.renaming import original
 from respkv.server.commands.containers import at_most, container, declare_help
 from respkv.server.dispatch.router import LATER, Call, Later
-from respkv.server.limits.renaming import original
 
 log = structlog.get_logger()
 

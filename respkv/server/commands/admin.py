@@ -12,8 +12,8 @@ import time
 from collections.abc import Callable
 
 from respkv import errors
-from respkv.commands.args import integer
-from respkv.commands.table import command
+from respkv.commands.core.args import integer
+from respkv.commands.core.table import command
 from respkv.raft.journal import Journal
 from respkv.reply import OK, Reply, Simple
 from respkv.server.dispatch.router import LATER, Call, Later

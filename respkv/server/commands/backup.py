@@ -11,12 +11,12 @@ from __future__ import annotations
 import os
 
 from respkv import errors
-from respkv.commands.args import integer
-from respkv.commands.table import command
+from respkv.commands.core.args import integer
+from respkv.commands.core.table import command
 from respkv.reply import OK, Reply, RespError
 from respkv.server.dispatch.router import LATER, Call, Later, failed, has_open_writes
 from respkv.server.session.bursts import Awaited
-from respkv.shard.replica import Replica
+from respkv.shard.replica.replica import Replica
 from respkv.system import platform
 
 PIECE_BYTES = 256 << 10

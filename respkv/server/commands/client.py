@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from functools import partial
 
 from respkv import errors
-from respkv.commands.args import INT_MAX, at_least, integer, integer_else
-from respkv.commands.table import command
+from respkv.commands.core.args import INT_MAX, at_least, integer, integer_else
+from respkv.commands.core.table import command
 from respkv.raft.group import Clock
 from respkv.reply import OK, Reply, Verbatim
 from respkv.server.clients.connection import Connection

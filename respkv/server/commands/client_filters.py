@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from respkv import errors
-from respkv.commands.args import integer_else
+from respkv.commands.core.args import integer_else
 from respkv.raft.group import Clock
 from respkv.server.clients.connection import Connection
 from respkv.server.commands.client_lines import flags_of

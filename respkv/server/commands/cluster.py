@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from respkv import errors
 from respkv.cluster.slots import SLOTS
 from respkv.cluster.topology import Node, Shard
-from respkv.commands.table import command
+from respkv.commands.core.table import command
 from respkv.reply import OK, Reply, Simple, Verbatim
 from respkv.server.commands.containers import container, declare_help
 from respkv.server.dispatch.router import Call

@@ -7,12 +7,12 @@ from typing import NamedTuple
 
 from respkv import errors
 from respkv.cluster.slots import SLOTS, slot_of
-from respkv.commands.args import at_least, integer
-from respkv.commands.table import command
+from respkv.commands.core.args import at_least, integer
+from respkv.commands.core.table import command
 from respkv.keyspace.keys import Keys
 from respkv.reply import Reply
 from respkv.server.dispatch.router import Call
-from respkv.shard.machine import Machine
+from respkv.shard.state.machine import Machine
 
 
 @command(

@@ -11,11 +11,11 @@ import dataclasses
 import structlog
 
 from respkv import errors
-from respkv.commands.glob import matcher
-from respkv.commands.table import command
+from respkv.commands.core.glob import matcher
+from respkv.commands.core.table import command
 from respkv.config import ConfigError
 from respkv.config.redis import HIDDEN
-from respkv.disk import replace_file
+from respkv.fileio.disk import replace_file
 from respkv.reply import OK, Reply, RespError
 from respkv.server.commands.containers import container, declare_help
 from respkv.server.dispatch.router import Call

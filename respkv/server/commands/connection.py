@@ -1,14 +1,14 @@
 """The commands with which a client says who it is and how it wants to be spoken to: HELLO, AUTH, SELECT and their like.
 
-Who they may be is said by ACL (`respkv.server.limits.access`).
+Who they may be is said by ACL (`respkv.server.auth.access`).
 """
 
 from __future__ import annotations
 
 from respkv import REDIS_VERSION, errors
 from respkv.acl.user import DEFAULT
-from respkv.commands.args import integer
-from respkv.commands.table import command
+from respkv.commands.core.args import integer
+from respkv.commands.core.table import command
 from respkv.reply import OK, PONG, Encoded, Reply, RespError, Simple
 from respkv.resp.encoder import encode
 from respkv.server.dispatch.reach import database_for

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from respkv import errors
-from respkv.commands.table import COMMANDS, command
+from respkv.commands.core.table import COMMANDS, command
 from respkv.reply import Reply, Simple
 from respkv.server.dispatch.router import Call
 

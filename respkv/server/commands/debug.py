@@ -23,9 +23,9 @@ import structlog
 
 from respkv import errors
 from respkv.cluster.slots import slot_of
-from respkv.commands.args import at_least, integer
-from respkv.commands.introspect import string_encoding
-from respkv.commands.table import command
+from respkv.commands.core.args import at_least, integer
+from respkv.commands.core.table import command
+from respkv.commands.keys.introspect import string_encoding
 from respkv.config.values import memory
 from respkv.keyspace import rdb
 from respkv.keyspace.collections.applied import Applied
@@ -39,9 +39,9 @@ from respkv.resp.encoder import encode
 from respkv.server.commands.containers import help_reply
 from respkv.server.dispatch.router import LATER, Call, Later
 from respkv.server.session.bursts import Awaited
-from respkv.shard.machine import Machine
-from respkv.shard.replica import Replica
-from respkv.shard.runs import sent_by
+from respkv.shard.protocol.runs import sent_by
+from respkv.shard.replica.replica import Replica
+from respkv.shard.state.machine import Machine
 from respkv.storage.errors import StorageError
 
 log = structlog.get_logger()

@@ -9,16 +9,16 @@ from collections.abc import Callable
 from functools import cache
 
 from respkv import errors
-from respkv.commands import describe
-from respkv.commands.access import keys_and_access
-from respkv.commands.glob import matcher
-from respkv.commands.table import Spec, command, spec_keys
+from respkv.commands.core import describe
+from respkv.commands.core.access import keys_and_access
+from respkv.commands.core.glob import matcher
+from respkv.commands.core.table import Spec, command, spec_keys
 from respkv.reply import Encoded, Reply
 from respkv.reply_limit import check_size, size_of
 from respkv.resp.encoder import encode
+from respkv.server.auth.renaming import callable_specs, named
 from respkv.server.commands.containers import declare_help
 from respkv.server.dispatch.router import Call
-from respkv.server.limits.renaming import callable_specs, named
 
 _ORDER = "nondeterministic_output_order"
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from respkv.commands.table import command
+from respkv.commands.core.table import command
 from respkv.reply import Reply, Verbatim
 from respkv.server.dispatch.router import Call
 from respkv.server.metrics import info as sections

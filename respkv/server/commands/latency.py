@@ -5,8 +5,8 @@
 from __future__ import annotations
 
 from respkv import errors
-from respkv.commands.args import at_least
-from respkv.commands.table import Spec, command, find
+from respkv.commands.core.args import at_least
+from respkv.commands.core.table import Spec, command, find
 from respkv.reply import OK, Reply, Verbatim
 from respkv.server.commands.containers import at_most, container, declare_help
 from respkv.server.dispatch.router import Call

@@ -10,8 +10,8 @@ from __future__ import annotations
 from sys import getsizeof
 from typing import TYPE_CHECKING, Final
 
-from respkv.commands import introspect  # noqa: F401 - declares MEMORY itself
-from respkv.commands.table import command
+from respkv.commands.core.table import command
+from respkv.commands.keys import introspect  # noqa: F401 - declares MEMORY itself
 from respkv.keyspace.system import DATABASES_MAX, buckets_of
 from respkv.reply import OK, Reply, Verbatim
 from respkv.server.commands.containers import declare_help

@@ -11,7 +11,7 @@ from typing import Final
 
 from respkv import errors
 from respkv.cluster.slots import slot_of
-from respkv.commands.table import KeySpec, command
+from respkv.commands.core.table import KeySpec, command
 from respkv.reply import Encoded, Push, Reply
 from respkv.resp.encoder import encode
 from respkv.server.commands.containers import at_most, container, declare_help

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from respkv import errors
-from respkv.commands.args import integer
-from respkv.commands.table import command
+from respkv.commands.core.args import integer
+from respkv.commands.core.table import command
 from respkv.reply import OK, OrderedSet, Reply
 from respkv.server.dispatch.router import LATER, Call, Later
 from respkv.server.events.tracking import Tracker

@@ -1,7 +1,7 @@
 """MULTI and EXEC, WATCH and UNWATCH, DISCARD.
 
 Commands are queued by `respkv.server.dispatch.queue`; `respkv.server.dispatch.plan` says what of a transaction is
-atomic, and `respkv.shard.watches` what makes EXEC answer null.
+atomic, and `respkv.shard.state.watches` what makes EXEC answer null.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Generator, Sequence
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from respkv import errors
-from respkv.commands.table import COMMANDS, command
+from respkv.commands.core.table import COMMANDS, command
 from respkv.keyspace.system import prefix_of
 from respkv.reply import OK, Reply, RespError
 from respkv.server.dispatch import hooks
@@ -18,8 +18,8 @@ from respkv.server.dispatch.execution import Execution, Steps
 from respkv.server.dispatch.plan import Plan
 from respkv.server.dispatch.queue import Queue
 from respkv.server.dispatch.router import Call, Later, check_refusal, has_open_writes, home_of
-from respkv.shard.proposer import Proposer
-from respkv.shard.transaction import WATCH_OP, Watched
+from respkv.shard.handle import Proposer
+from respkv.shard.protocol.transaction import WATCH_OP, Watched
 
 if TYPE_CHECKING:
     from respkv.server.session.bursts import Burst

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from typing import Any
 
 from respkv import errors
-from respkv.commands.args import at_least, integer, integer_between, integer_else
-from respkv.commands.table import command
+from respkv.commands.core.args import at_least, integer, integer_between, integer_else
+from respkv.commands.core.table import command
 from respkv.raft.group import Clock
 from respkv.reply import Reply
 from respkv.server.dispatch.router import LATER, Call, Later, has_open_writes

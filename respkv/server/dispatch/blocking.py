@@ -1,6 +1,6 @@
 """BLPOP and the like, as their clients see them: time, CLIENT UNBLOCK, and what happens when a client goes.
 
-The shard has the client wait: see `respkv.shard.blocked`. Its next commands wait as well.
+The shard has the client wait: see `respkv.shard.pipeline.blocked`. Its next commands wait as well.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 
 from respkv import errors
 from respkv.cluster.timeofday import wall_ms
-from respkv.commands.table import resolve
-from respkv.commands.waiting import Wait
+from respkv.commands.core.table import resolve
+from respkv.commands.core.waiting import Wait
 from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.server.dispatch.hooks import sent
 
 if TYPE_CHECKING:
     from respkv.server.dispatch.router import Call
-    from respkv.shard.proposer import Proposer
+    from respkv.shard.handle import Proposer
 
 
 class BlockedCall:

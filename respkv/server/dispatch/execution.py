@@ -17,8 +17,8 @@ from respkv.server.dispatch.plan import Plan
 from respkv.server.dispatch.router import LATER, Call, Later, attempt, failed, has_open_writes
 from respkv.server.metrics.timekeeper import TRANSACTION
 from respkv.server.session.bursts import undelivered_bytes
-from respkv.shard.batches import Caller, finish
-from respkv.shard.transaction import exec_args
+from respkv.shard.pipeline.batcher import Caller, finish
+from respkv.shard.protocol.transaction import exec_args
 
 if TYPE_CHECKING:
     from respkv.server.clients.connection import Connection

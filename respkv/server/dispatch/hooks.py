@@ -9,12 +9,12 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from respkv import errors
-from respkv.commands.table import Spec, resolve, spec_keys
+from respkv.commands.core.table import Spec, resolve, spec_keys
 from respkv.reply import RespError
-from respkv.server.limits.renaming import original
+from respkv.server.auth.renaming import original
 from respkv.server.session.session import SILENT
-from respkv.shard.runs import AS_OP, sent_by
-from respkv.shard.scripts import runs_scripts
+from respkv.shard.protocol.runs import AS_OP, sent_by
+from respkv.shard.state.scripts import runs_scripts
 
 if TYPE_CHECKING:
     from respkv.server.clients.connection import Connection

@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING
 
 from respkv import errors
 from respkv.cluster.slots import slot_of
-from respkv.commands.spread import Part as SpreadPart
-from respkv.commands.table import Spec, spec_keys
+from respkv.commands.core.fanout import Part as SpreadPart
+from respkv.commands.core.table import Spec, spec_keys
 from respkv.keyspace.system import client_key
 from respkv.reply import Reply, RespError
 from respkv.server.dispatch.reach import NAMING, check_databases, check_reach, database_for
 from respkv.server.dispatch.router import check_refusal, home_of
 from respkv.server.events.flushes import FLUSHES, flush_logger
-from respkv.shard.runs import sent_by
-from respkv.shard.transaction import Watched
+from respkv.shard.protocol.runs import sent_by
+from respkv.shard.protocol.transaction import Watched
 
 if TYPE_CHECKING:
     from respkv.server.clients.connection import Connection

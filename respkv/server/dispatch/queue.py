@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from respkv import errors
-from respkv.commands.table import COMMANDS, Spec, spec_keys
+from respkv.commands.core.table import COMMANDS, Spec, spec_keys
 from respkv.reply import QUEUED, Reply
 from respkv.server.dispatch.router import check_refusal, home_of
 

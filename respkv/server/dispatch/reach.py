@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Final
 
 from respkv import errors
 from respkv.acl.user import User
-from respkv.commands.args import database, integer_else
-from respkv.commands.sorting import reaching_option
-from respkv.commands.table import Spec
+from respkv.commands.core.args import database, integer_else
+from respkv.commands.core.table import Spec
+from respkv.commands.keys.sort import reaching_option
 from respkv.reply import RespError
 
 if TYPE_CHECKING:

@@ -17,26 +17,26 @@ import structlog
 
 from respkv import errors
 from respkv.cluster.slots import slot_of
-from respkv.commands.spread import Part as SpreadPart
-from respkv.commands.spread import Spread
-from respkv.commands.table import COMMANDS, Spec, resolve, spec_keys
-from respkv.commands.waiting import wait_of
+from respkv.commands.core.fanout import Part as SpreadPart
+from respkv.commands.core.fanout import Spread
+from respkv.commands.core.table import COMMANDS, Spec, resolve, spec_keys
+from respkv.commands.core.waiting import wait_of
 from respkv.keyspace.system import check_keys
 from respkv.keyspace.values import InDoubt
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import Meter
 from respkv.resp.encoder import encode
+from respkv.server.auth.access import MULTI, TOPLEVEL
+from respkv.server.auth.renaming import original
 from respkv.server.dispatch import hooks
 from respkv.server.dispatch.blocking import BlockedCall
 from respkv.server.dispatch.reach import NAMING, check_databases, check_reach
 from respkv.server.events.flushes import FLUSHES, flush_logger
-from respkv.server.limits.access import MULTI, TOPLEVEL
-from respkv.server.limits.renaming import original
 from respkv.server.metrics import probes
 from respkv.server.session.bursts import Burst
 from respkv.server.session.session import HEARD, SKIPS_NEXT, command_name
-from respkv.shard.batches import Caller, finish
-from respkv.shard.proposer import Proposer
+from respkv.shard.handle import Proposer
+from respkv.shard.pipeline.batcher import Caller, finish
 from respkv.storage.errors import Damaged
 
 if TYPE_CHECKING:

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from respkv import errors
 from respkv.cluster.slots import slot_of
-from respkv.commands.table import Spec
+from respkv.commands.core.table import Spec
 from respkv.reply import Reply, RespError
 from respkv.server.dispatch.reach import denial_of_reach
 from respkv.server.dispatch.router import Call, run_here
 from respkv.server.session.session import Session
-from respkv.shard.batches import Nobody
+from respkv.shard.pipeline.batcher import Nobody
 
 if TYPE_CHECKING:
     from respkv.server.server import Server
@@ -29,7 +29,7 @@ _DEBUGS: Final = frozenset((b"ERROR", b"LOG", b"PROTOCOL", b"SLEEP"))
 
 
 class Surroundings:
-    """Those of one shard: see `respkv.shard.script_calls`."""
+    """Those of one shard: see `respkv.shard.state.script_calls`."""
 
     def __init__(self, server: Server, shard: int) -> None:
         self.renamed = server.renamed

@@ -23,7 +23,7 @@ from typing import Any, Final
 from respkv.raft.group import Clock
 from respkv.server.events.peer_messages import CHANGED, PeerMessages
 from respkv.server.events.tracking import Tracking
-from respkv.shard.proposer import Proposer
+from respkv.shard.handle import Proposer
 
 SILENT_S: Final = 1.5
 READY_S: Final = 0.5

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
-from respkv.commands.glob import Matcher, matcher
+from respkv.commands.core.glob import Matcher, matcher
 from respkv.reply import Push
 from respkv.resp.encoder import encode
 

@@ -20,7 +20,7 @@ from respkv.reply import Reply, RespError
 if TYPE_CHECKING:
     from respkv.server.clients.connection import Connection
     from respkv.server.session.session import Session
-    from respkv.shard.executor import ScriptFlush
+    from respkv.shard.state.executor import ScriptFlush
 
 log = structlog.get_logger()
 

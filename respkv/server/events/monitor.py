@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from respkv.commands.table import Spec
+from respkv.commands.core.table import Spec
 from respkv.reply import Simple
 from respkv.resp.encoder import encode
 

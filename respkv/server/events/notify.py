@@ -19,7 +19,7 @@ from respkv.keyspace.system import client_key
 from respkv.server.events.changes import Feed
 from respkv.server.events.channels import Channels
 from respkv.server.events.peer_messages import EVENTS, WANTS, PeerMessages
-from respkv.shard.proposer import Proposer
+from respkv.shard.handle import Proposer
 
 _CLASSES: Final = ~(KEYSPACE | KEYEVENT)
 

@@ -26,8 +26,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import msgspec
 import structlog
 
+from respkv.net.schema import Count, Shape, require
 from respkv.raft.group import Clock
-from respkv.shapes import Count, Shape, require
 
 if TYPE_CHECKING:
     from respkv.cluster.peers import Peers

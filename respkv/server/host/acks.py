@@ -18,9 +18,9 @@ import itertools
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
-from respkv.shapes import Count, Shape, require
-from respkv.shard.proposer import Proposer
-from respkv.shard.validation import Hint
+from respkv.net.schema import Count, Shape, require
+from respkv.shard.handle import Proposer
+from respkv.shard.protocol.messages import Hint
 
 ACKS_ASK = 30
 ACKS_TELL = 31

@@ -21,9 +21,9 @@ import msgspec
 from respkv import errors
 from respkv.cluster.topology import Topology
 from respkv.config import Config
+from respkv.net.schema import Shape, require
 from respkv.reply import RespError
 from respkv.server.session.session import Session
-from respkv.shapes import Shape, require
 
 ANNOUNCE: Final = 61
 

@@ -8,8 +8,8 @@ from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from respkv.cgroup import PROCESS, groups
 from respkv.system import platform
+from respkv.system.cgroup import PROCESS, groups
 
 _LIMITS: Final = ("memory.max", "memory.limit_in_bytes")  # of a control group of version 2, and 1
 

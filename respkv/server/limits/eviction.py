@@ -27,20 +27,20 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from respkv import errors
-from respkv.commands.table import Growth
+from respkv.commands.core.table import Growth
 from respkv.config import Config
 from respkv.keyspace.collections.memory import Pages
 from respkv.keyspace.usage import NEVER, Frequency, Recency
 from respkv.keyspace.victims import KEY_BYTES, enough, keys_bytes, victims
+from respkv.net.schema import Shape, require
 from respkv.raft.group import Clock
 from respkv.reply import Reply
 from respkv.server.host.memory import usable_bytes
 from respkv.server.session.bursts import Awaited
-from respkv.shapes import Shape, require
-from respkv.shard.operations import EVICT_OP
-from respkv.shard.proposer import Proposer
-from respkv.shard.refusal import Refusal
-from respkv.shard.replica import Replica
+from respkv.shard.handle import Proposer
+from respkv.shard.pipeline.admission import Refusal
+from respkv.shard.protocol.operations import EVICT_OP
+from respkv.shard.replica.replica import Replica
 
 SHARD_FULL: Final = 60
 TELL_S: Final = 1.0

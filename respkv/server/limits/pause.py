@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from respkv.commands.table import Spec
+from respkv.commands.core.table import Spec
 from respkv.raft.group import Clock
 from respkv.server.events.peer_messages import PAUSE, PeerMessages, Told_
 

@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from respkv.client import Address
-from respkv.dashboard import with_dashboard
-from respkv.histogram import Histogram
+from respkv.admin.client import Address
+from respkv.admin.dashboard import with_dashboard
 from respkv.server.metrics.gauges import node_metrics
+from respkv.server.metrics.histogram import Histogram
 from respkv.server.metrics.probes import with_probes
 
 if TYPE_CHECKING:

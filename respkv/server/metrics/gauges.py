@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from respkv.histogram import Histogram
-from respkv.metrics import Metrics
-from respkv.shard.replica import Replica
+from respkv.server.metrics.histogram import Histogram
+from respkv.server.metrics.prometheus import Metrics
+from respkv.shard.replica.replica import Replica
 
 if TYPE_CHECKING:
     from respkv.server.server import Server

@@ -9,7 +9,7 @@
 | `log_entries`, `log_bytes` | the part of the log that is kept |
 | `keys`, `bytes`, `live_bytes` | of the Bitcask log; expired keys count until they are removed |
 | `pending_bytes` | writes of clients that have no outcome yet |
-| `standing` | voter, learner, stranger, new: see `respkv.raft.membership` |
+| `standing` | voter, learner, stranger, new: see `respkv.raft.rejoin` |
 | `repairs` | how often this replica began anew since the node was started, because its files were damaged |
 | `lag`, `lag_<node>` | on a leader, entries that the slowest, and each, follower has not acknowledged |
 """
@@ -19,7 +19,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from respkv.config.example import is_example_secret
-from respkv.shard.replica import Replica
+from respkv.shard.replica.replica import Replica
 
 if TYPE_CHECKING:
     from respkv.server.server import Server

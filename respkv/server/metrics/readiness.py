@@ -26,9 +26,9 @@ from respkv.cluster.topology import Shard
 from respkv.config import Config
 from respkv.raft.clock import NEVER, Clock
 from respkv.reply import Reply, RespError
-from respkv.server.limits.access import Access
-from respkv.shard.batches import Nobody
-from respkv.shard.proposer import Proposer
+from respkv.server.auth.access import Access
+from respkv.shard.handle import Proposer
+from respkv.shard.pipeline.batcher import Nobody
 
 GRACE_TIMEOUTS: Final = 4  # two elections at the longest randomized timeout
 _CLUSTER_DOWN: Final = errors.cluster_down().text.partition(" ")[0]

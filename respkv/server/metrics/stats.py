@@ -2,7 +2,7 @@
 
 The time of a command is that for which it kept the node's loop busy, as in Redis: what it waited for the disk, for
 other nodes, or for its turn, is not in it. Each command that goes through `respkv.server.dispatch.router` is measured.
-What `respkv.server.clients.runner` runs itself shares the time that it took together. The time for which a shard's
+What `respkv.server.clients.pipeline` runs itself shares the time that it took together. The time for which a shard's
 leader runs a write counts if it was slow.
 """
 
@@ -12,7 +12,7 @@ import time
 from collections import Counter, defaultdict
 from typing import Final
 
-from respkv.commands.table import Spec
+from respkv.commands.core.table import Spec
 from respkv.reply import RespError
 from respkv.server.metrics.histograms import Times
 

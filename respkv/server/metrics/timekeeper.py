@@ -1,6 +1,6 @@
 """Knows how long commands take: hands times to the counters, the slow log and the latency monitor.
 
-What goes through `respkv.server.dispatch.router` is measured command by command. What `respkv.server.clients.runner`
+What goes through `respkv.server.dispatch.router` is measured command by command. What `respkv.server.clients.pipeline`
 runs itself costs too little for that: only a read whose value is not at hand is measured. The commands are counted, and
 share the time that they took together, every `SHARE_S`. Who wants to know of commands that take less than
 `EXACT_BELOW_US` gets all of them through dispatch (`exact`).
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 
-from respkv.commands.table import COMMANDS, Spec, find
+from respkv.commands.core.table import COMMANDS, Spec, find
 from respkv.config import Config
 from respkv.keyspace.system import client_key
 from respkv.raft.clock import Clock
@@ -28,9 +28,9 @@ from respkv.server.metrics.latency import LatencyMonitor
 from respkv.server.metrics.slowlog import Slowlog
 from respkv.server.metrics.stats import Stats
 from respkv.server.session.session import command_name
-from respkv.shard.operations import EVICT_OP, EXPIRE_OP
-from respkv.shard.runs import command_of
-from respkv.shard.transaction import EXEC_OP
+from respkv.shard.protocol.operations import EVICT_OP, EXPIRE_OP
+from respkv.shard.protocol.runs import command_of
+from respkv.shard.protocol.transaction import EXEC_OP
 
 if TYPE_CHECKING:
     from respkv.server.clients.connection import Connection

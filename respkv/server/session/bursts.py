@@ -7,12 +7,12 @@ from collections.abc import Callable
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, cast
 
-from respkv.commands.table import COMMANDS
+from respkv.commands.core.table import COMMANDS
 from respkv.reply import LongBulk, Reply, RespError
 from respkv.reply_limit import SCALARS, backlog_full, is_large, overflows, size_of
 from respkv.resp.encoder import OK, encode, encode_collection, parts_of
 from respkv.server.session.session import HEARD
-from respkv.shard.batches import Caller
+from respkv.shard.pipeline.batcher import Caller
 
 if TYPE_CHECKING:
     from respkv.server.clients.connection import Connection

@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from respkv.acl.user import User
-from respkv.commands.table import COMMANDS
+from respkv.commands.core.table import COMMANDS
 from respkv.raft.group import Clock
-from respkv.shard.transaction import Watched
+from respkv.shard.protocol.transaction import Watched
 
 if TYPE_CHECKING:
     from respkv.server.dispatch.queue import Queue

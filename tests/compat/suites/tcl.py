@@ -24,7 +24,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from respkv.client import Address, Client, ClientError, parse_info
+from respkv.admin.client import Address, Client, ClientError, parse_info
 from respkv.config.tree import options
 from tests.cluster import NodeProcess, running_cluster, running_redis
 from tests.compat.suites.report import Outcome, missing, save, scripts, show

@@ -1,0 +1,1 @@
+"""Tools that operate a cluster through its client port: status, dashboard, import and export."""

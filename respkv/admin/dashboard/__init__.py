@@ -1,0 +1,107 @@
+"""The page that a node serves beside its metrics: `page.html`, and the data that it asks for every second.
+
+Who asks is a user of respkv, by HTTP's basic authentication. The node looks at the cluster as that user, so nobody sees
+more than the rights of that user cover.
+
+Without a password, a request over loopback must name this machine in its `Host` header. Otherwise any web page could
+read the slow log, with its keys and values, by resolving its own domain to 127.0.0.1 (DNS rebinding).
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from hashlib import sha256
+from importlib.resources import files
+from ipaddress import ip_address
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from respkv import errors
+from respkv.admin.client import Address
+from respkv.admin.overview import look
+
+_App = Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]]
+_REFUSALS: Final = ("NOAUTH", "WRONGPASS", "NOPERM")
+_FOREIGN_HOST: Final = (
+    "Without a password the dashboard answers only to local host names: use localhost, or set requirepass."
+)
+
+
+def _policy(page: str) -> str:
+    """Nothing but this page's own script may run, whatever keys and clients are called."""
+    script = page.partition("<script>")[2].partition("</script>")[0]
+    digest = b64encode(sha256(script.encode()).digest()).decode()
+    return f"default-src 'none'; style-src 'unsafe-inline'; connect-src 'self'; script-src 'sha256-{digest}'"
+
+
+def with_dashboard(
+    metrics: _App, node: Address, is_protected: Callable[[], bool], has_password: Callable[[], bool]
+) -> _App:
+    """Serves the page and its data, and has `metrics` answer everything else.
+
+    Args:
+        node: where this node serves clients.
+        is_protected: whether it serves those of this machine alone (`protected-mode`).
+        has_password: whether the default user needs a password.
+    """
+    page = (files(__package__) / "page.html").read_text()
+    safe = [("Content-Security-Policy", _policy(page)), ("Cache-Control", "no-store"), ("X-Frame-Options", "DENY")]
+
+    def answer(start: Callable[..., Any], status: str, kind: str, content: str, *more: tuple[str, str]) -> list[bytes]:
+        start(status, [("Content-Type", f"{kind}; charset=utf-8"), *safe, *more])
+        return [content.encode()]
+
+    def app(environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
+        path = environ.get("PATH_INFO", "/")
+        is_page = path == "/" and "text/html" in environ.get("HTTP_ACCEPT", "")
+        if not is_page and path != "/overview":
+            return metrics(environ, start)
+        is_local = _is_loopback(environ["REMOTE_ADDR"])
+        if is_local and not has_password() and not _names_this_machine(environ.get("HTTP_HOST", "localhost"), node):
+            return answer(start, "403 Forbidden", "text/plain", _FOREIGN_HOST)
+        if is_page:
+            return answer(start, "200 OK", "text/html", page)
+        if is_protected() and not is_local:
+            return answer(start, "403 Forbidden", "text/plain", errors.protected_mode().text)
+        seen = look(_as_user(node, environ.get("HTTP_AUTHORIZATION", "")))
+        error = seen["nodes"][0]["error"]
+        if error.startswith(_REFUSALS):
+            login = "WWW-Authenticate", 'Basic realm="respkv"'
+            return answer(start, "401 Unauthorized", "text/plain", error, login)
+        return answer(start, "200 OK", "application/json", json.dumps(seen))
+
+    return app
+
+
+def _is_loopback(host: str) -> bool:
+    """Whether `host` is a literal loopback address."""
+    try:
+        return ip_address(host.removeprefix("::ffff:")).is_loopback
+    except ValueError:
+        return False
+
+
+def _names_this_machine(header: str, node: Address) -> bool:
+    """Whether a `Host` header holds a loopback address or a name that no remote site controls."""
+    try:
+        host = (urlsplit(f"//{header}").hostname or "").removesuffix(".")
+    except ValueError:
+        return False
+    names = ("localhost", node.host.lower(), socket.gethostname().lower())
+    return host in names or host.endswith(".localhost") or _is_loopback(host)
+
+
+def _as_user(node: Address, authorization: str) -> Address:
+    """The address with the name and password of an HTTP header."""
+    scheme, _, encoded = authorization.partition(" ")
+    if scheme.lower() != "basic":
+        return node
+    try:
+        user, _, password = b64decode(encoded, validate=True).decode().partition(":")
+    except ValueError:
+        return node
+    return replace(node, user=user, password=password)

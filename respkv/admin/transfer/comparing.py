@@ -1,0 +1,158 @@
+"""Compares the keys of two servers.
+
+Only what a master replicates is compared: not the encoding of a value, and of a stream's consumer groups neither the
+read counter, nor delivery times and counts, nor consumers without pending entries.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+import hiredis
+
+from respkv.admin.client import ClientError, parse_info
+from respkv.admin.transfer.copying import Seen
+from respkv.admin.transfer.large import ask_both, is_same_value
+from respkv.admin.transfer.pipeline import Pipeline, checked
+from respkv.keyspace import hyperloglog, rdb
+from respkv.keyspace.collections.streams import GROUP, PENDING, Pending
+from respkv.keyspace.values import SET, STREAM, STRING
+
+_SCANNED: Final = 1000
+_TOGETHER_BYTES: Final = 16 << 20
+_LARGE_BYTES: Final = 1 << 20
+_ABSENT: Final = (None, b"none")  # as DUMP and TYPE say it
+_VALUE_BYTES_MAX: Final = 1 << 62
+_TTL_SLACK_MS: Final = 5000
+
+
+def databases(source: Pipeline) -> dict[int, int]:
+    """How many keys there are in each that has some."""
+    found = parse_info(source.text("INFO", "keyspace"))
+    pairs = {int(name[2:]): text for name, text in found.items() if name.startswith("db")}
+    return {number: int(text.partition(",")[0].partition("=")[2]) for number, text in pairs.items()}
+
+
+def keys_of(server: Pipeline) -> Iterator[list[bytes]]:
+    """Names of keys of the chosen database, some at a time."""
+    cursor = b"0"
+    while True:
+        cursor, names = server.ask([("SCAN", cursor, "COUNT", _SCANNED)])[0]
+        yield list(dict.fromkeys(names))
+        if cursor == b"0":
+            return
+
+
+def differences(sources: Sequence[Pipeline], target: Pipeline, seen: Seen) -> Iterator[tuple[int, bytes, str]]:
+    """Database, key and what is different, of keys that are not alike at the target and at the sources: a server, or
+    all masters of a Redis Cluster. Raises ClientError."""
+    counts, done = [databases(source) for source in sources], 0
+    total = sum(sum(each.values()) for each in counts)
+    for database in sorted(databases(target).keys() | {number for each in counts for number in each}):
+        target.call("SELECT", str(database))
+        holding = [source for source, count in zip(sources, counts, strict=True) if database in count]
+        for source in holding:  # the others may not even have this database
+            source.call("SELECT", str(database))
+            for names in keys_of(source):
+                for part, large in _parts(source, names):
+                    # A key may expire between the two reads, so a difference counts only if it is seen twice.
+                    suspects = [name for name, _ in _different(source, target, part, large=large)]
+                    for name, reason in _different(source, target, suspects, large=large):
+                        yield database, name, reason
+                    done += len(part)
+                    seen(done, total)
+        for names in keys_of(target):
+            missing = names
+            for source in holding:
+                missing = [name for name, is_there in _exist(source, missing) if not is_there]
+            for name, is_there in _exist(target, missing):
+                if is_there:
+                    yield database, name, "only at the target"
+
+
+def _exist(server: Pipeline, names: list[bytes]) -> Iterator[tuple[bytes, bool]]:
+    """Each name, and whether the server has it. A master of a cluster has none of another's."""
+    for name, reply in zip(names, server.ask([("EXISTS", name) for name in names]), strict=True):
+        is_elsewhere = isinstance(reply, hiredis.ReplyError) and str(reply).startswith(("MOVED ", "ASK "))
+        yield name, not is_elsewhere and bool(checked(reply))
+
+
+def _parts(server: Pipeline, names: list[bytes]) -> Iterator[tuple[list[bytes], bool]]:
+    """The names, those together whose values are not too large to be in memory at once; large ones alone, with True."""
+    part: list[bytes] = []
+    part_bytes = 0
+    for name, size in zip(names, server.ask([("MEMORY", "USAGE", name) for name in names]), strict=True):
+        value_bytes = size if isinstance(size, int) else 0  # the key is gone, or this is refused
+        if value_bytes > _LARGE_BYTES:
+            yield [name], True
+            continue
+        if part and part_bytes + value_bytes > _TOGETHER_BYTES:
+            yield part, False
+            part, part_bytes = [], 0
+        part.append(name)
+        part_bytes += value_bytes
+    if part:
+        yield part, False
+
+
+def _different(source: Pipeline, target: Pipeline, names: list[bytes], *, large: bool) -> Iterator[tuple[bytes, str]]:
+    asked, is_same = ("TYPE", partial(is_same_value, source, target)) if large else ("DUMP", _is_same_dump)
+    commands = [command for name in names for command in (("PTTL", name), (asked, name))]
+    theirs, ours = ask_both(source, target, commands)
+    for at, name in enumerate(names):
+        (their_ttl, their_value), (our_ttl, our_value) = theirs[2 * at : 2 * at + 2], ours[2 * at : 2 * at + 2]
+        if checked(their_value) in _ABSENT or checked(our_value) in _ABSENT:
+            if their_value != our_value:
+                yield name, "only at the source" if our_value in _ABSENT else "only at the target"
+        elif not is_same(name, their_value, our_value):
+            yield name, "another value"
+        elif (their_ttl < 0) != (our_ttl < 0) or abs(their_ttl - our_ttl) > _TTL_SLACK_MS:
+            yield name, "another expiry"
+
+
+def _is_same_dump(name: bytes, theirs: bytes, ours: bytes) -> bool:
+    now_ms = int(time.time() * 1000)
+    try:
+        return theirs == ours or bool(_content(theirs, now_ms) == _content(ours, now_ms))
+    except (rdb.BadFormat, rdb.BadChecksum):
+        raise ClientError(f"cannot compare key {name!r}: its value is of an unsupported type") from None
+
+
+def _content(payload: bytes, now_ms: int) -> Any:
+    """The part of a DUMP payload that is equal on two servers with the same data."""
+    kind, content, expiries = rdb.load(payload, _VALUE_BYTES_MAX)
+    if kind == SET:
+        content = sorted(content)
+    elif kind == STREAM:
+        content = _stream_content(content)
+    elif kind == STRING:
+        content = _string_content(content)
+    elif expiries:  # DUMP may include fields that have expired but were not yet deleted
+        content = {field: value for field, value in content.items() if expiries.get(field, now_ms) >= now_ms}
+        expiries = {field: at_ms for field, at_ms in expiries.items() if field in content}
+    return kind, content, expiries
+
+
+def _string_content(value: bytes) -> Any:
+    """A HyperLogLog is reduced to its registers, as its encoding and cached count depend on the server."""
+    is_sparse = value.startswith(b"HYLL\1") and len(value) > hyperloglog.HEADER_BYTES
+    if is_sparse or (value.startswith(b"HYLL\0") and len(value) == hyperloglog.DENSE_BYTES):
+        with suppress(hyperloglog.Corrupted):
+            return [hyperloglog.registers_of(value)]
+    return value
+
+
+def _stream_content(content: Any) -> Any:
+    """The last ID, the entries, and for each group its last delivered ID and the owners of its pending entries."""
+    (last_id, *_), entries, rows = content
+    groups = {row[0]: (key[1:], row[1]) for key, row in rows if key[:1] == GROUP}  # numbered in any order
+    pending = {
+        (groups[int.from_bytes(key[1:5], "big")], key[5:]): Pending(key[5:], *row).owner
+        for key, row in rows
+        if key[:1] == PENDING
+    }
+    return last_id, entries, set(groups.values()), pending

@@ -1,0 +1,124 @@
+"""Compares a large value of two servers piece by piece.
+
+A DUMP of it would hold up those who write, and is not answered at all if it takes too long.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+import hiredis
+
+from respkv.admin.transfer.pipeline import Pipeline, checked
+
+_ITEMS: Final = 1000
+_STRING_BYTES: Final = 1 << 20
+_LENGTHS: Final = {
+    b"string": "STRLEN",
+    b"list": "LLEN",
+    b"set": "SCARD",
+    b"hash": "HLEN",
+    b"zset": "ZCARD",
+    b"stream": "XLEN",
+}
+_GROUP: Final = (b"name", b"pending", b"last-delivered-id")
+
+Command = Sequence[Any]
+
+
+def ask_both(source: Pipeline, target: Pipeline, commands: Sequence[Command]) -> tuple[list[Any], list[Any]]:
+    """The replies of the two, which work at the same time."""
+    for server in (source, target):
+        server.send_all(commands)
+    return source.replies(len(commands)), target.replies(len(commands))
+
+
+def is_same_value(source: Pipeline, target: Pipeline, name: bytes, their_kind: bytes, kind: bytes) -> bool:
+    """Whether both have the same value; `their_kind` and `kind` are what TYPE tells. Raises ClientError."""
+    if their_kind != kind:
+        return False
+    lengths, others = ask_both(source, target, [(_LENGTHS[kind], name)])
+    length = checked(lengths[0])
+    if length != checked(others[0]):
+        return False
+    match kind:
+        case b"set" | b"hash":
+            return all(_has(target, name, kind, items, source) for items in _scanned(source, name, kind))
+        case b"stream":
+            return _is_stream_alike(source, target, name)
+    size = _STRING_BYTES if kind == b"string" else _ITEMS
+    ranges = ((start, start + size - 1) for start in range(0, length, size))
+    return all(_is_range_alike(source, target, name, kind, each) for each in ranges)
+
+
+def _is_range_alike(source: Pipeline, target: Pipeline, name: bytes, kind: bytes, ends: tuple[int, int]) -> bool:
+    if kind == b"zset":
+        theirs, ours = ask_both(source, target, [("ZRANGE", name, *ends, "WITHSCORES")])
+        return _scores(checked(theirs[0])) == _scores(checked(ours[0]))
+    theirs, ours = ask_both(source, target, [("GETRANGE" if kind == b"string" else "LRANGE", name, *ends)])
+    return bool(checked(theirs[0]) == checked(ours[0]))
+
+
+def _scores(words: list[bytes]) -> list[tuple[bytes, float]]:
+    """Servers do not write all numbers in the same way."""
+    return list(zip(words[::2], map(float, words[1::2]), strict=True))
+
+
+def _scanned(server: Pipeline, name: bytes, kind: bytes) -> Iterator[list[bytes]]:
+    """The members of a set, or fields and values of a hash in turn."""
+    cursor = b"0"
+    while True:
+        command = "SSCAN" if kind == b"set" else "HSCAN"
+        cursor, items = server.checked([(command, name, cursor, "COUNT", _ITEMS)])[0]
+        if items:
+            yield items
+        if cursor == b"0":
+            return
+
+
+def _has(target: Pipeline, name: bytes, kind: bytes, items: list[bytes], source: Pipeline) -> bool:
+    if kind == b"set":
+        return all(target.checked([("SISMEMBER", name, item) for item in items]))
+    fields = items[::2]
+    if target.checked([("HMGET", name, *fields)])[0] != items[1::2]:
+        return False
+    theirs, ours = ask_both(source, target, [("HPEXPIRETIME", name, "FIELDS", len(fields), *fields)])
+    return bool(_expiries(theirs[0], len(fields)) == _expiries(ours[0], len(fields)))
+
+
+def _expiries(reply: Any, count: int) -> Any:
+    """Where the command is unknown none expires."""
+    is_unknown = isinstance(reply, hiredis.ReplyError) and "unknown command" in str(reply)
+    return [-1] * count if is_unknown else checked(reply)
+
+
+def _is_stream_alike(source: Pipeline, target: Pipeline, name: bytes) -> bool:
+    theirs, ours = ask_both(source, target, [("XINFO", "STREAM", name), ("XINFO", "GROUPS", name)])
+    if _last_id(checked(theirs[0])) != _last_id(checked(ours[0])):
+        return False
+    groups = [_group(group) for group in checked(theirs[1])]
+    if sorted(groups) != sorted(map(_group, checked(ours[1]))):
+        return False
+    pending = [("XPENDING", name, group[0]) for group in groups]
+    theirs, ours = ask_both(source, target, pending)
+    if list(map(checked, theirs)) != list(map(checked, ours)):
+        return False
+    start = b"-"
+    while True:
+        theirs, ours = ask_both(source, target, [("XRANGE", name, start, "+", "COUNT", _ITEMS)])
+        entries = checked(theirs[0])
+        if entries != checked(ours[0]):
+            return False
+        if len(entries) < _ITEMS:
+            return True
+        start = entries[-1][0]  # which comes again, as "(" is known since 6.2 only
+
+
+def _last_id(words: list[Any]) -> Any:
+    return dict(zip(words[::2], words[1::2], strict=True))[b"last-generated-id"]
+
+
+def _group(words: list[Any]) -> tuple[Any, ...]:
+    found = dict(zip(words[::2], words[1::2], strict=True))
+    return tuple(found[word] for word in _GROUP)

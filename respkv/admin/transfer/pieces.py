@@ -1,0 +1,82 @@
+"""A key as commands of which none takes long: RESTORE, and for a large value others that complete it.
+
+What names a whole large collection holds up writes to its shard, and is not answered at all if it takes too long.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Final
+
+from respkv.admin.transfer.files import FileError
+from respkv.keyspace import rdb
+from respkv.keyspace.values import HASH, LIST, SET, SORTED_SET, STREAM, STRING
+
+_LARGE_BYTES: Final = 256 << 10
+_COPY_MS_MAX: Final = 3_600_000
+_WORDS: Final = 1000
+_VALUE_BYTES_MAX: Final = 1 << 62
+_ADDING: Final = {LIST: "RPUSH", SET: "SADD", HASH: "HSET", SORTED_SET: "ZADD"}
+
+Command = Sequence[Any]
+
+
+def restoring(name: bytes, expire_ms: int, payload: bytes, *, replaces: bool) -> Iterator[Command]:
+    """`payload` is what DUMP tells. `expire_ms`: Unix time, 0 if never."""
+    options = ("REPLACE",) if replaces else ()
+    if len(payload) < _LARGE_BYTES:
+        yield "RESTORE", name, expire_ms, payload, "ABSTTL", *options
+        return
+    try:
+        first, rest = _divided(name, rdb.load(payload, _VALUE_BYTES_MAX))
+    except (rdb.BadFormat, rdb.BadChecksum):
+        raise FileError(f"cannot read the value of key {name!r}: it is corrupt or of an unsupported type") from None
+    # The key must not expire while it is incomplete, nor stay for ever if the copy is interrupted.
+    provisional_ms = expire_ms and max(expire_ms, int(time.time() * 1000) + _COPY_MS_MAX)
+    yield "RESTORE", name, provisional_ms, first, "ABSTTL", *options
+    yield from rest
+    if expire_ms:
+        yield "PEXPIREAT", name, expire_ms
+
+
+def _divided(name: bytes, value: rdb.Value) -> tuple[bytes, Iterator[Command]]:
+    """A payload with a little of the value, and what adds the rest."""
+    kind, content = value.type, value.content
+    if kind == STRING:
+        return rdb.dump(STRING, b""), iter([("SET", name, content)])  # a plain SET goes in pieces
+    if kind == STREAM:
+        (last_id, *numbers), entries, rows = content
+        head = [entries[0][0] if entries else last_id, *numbers]
+        return rdb.dump(STREAM, [head, entries[:1], rows]), _rest_of_stream(name, content)
+    items = list(content.items()) if isinstance(content, dict) else content
+    rows = [(score, member) for member, score in items] if kind == SORTED_SET else items
+    if kind in (LIST, SET):
+        rows = [(item,) for item in items]
+    return rdb.dump(kind, items[:1]), _rest(name, _ADDING[kind], rows[1:], value.expiries)
+
+
+def _rest(name: bytes, adding: str, rows: Iterable[Sequence[Any]], expiries: dict[bytes, int]) -> Iterator[Command]:
+    words: list[Any] = []
+    size = 0
+    for row in rows:
+        words += row
+        size += len(row[-1])
+        if len(words) >= _WORDS or size >= _LARGE_BYTES:
+            yield adding, name, *words
+            words, size = [], 0
+    if words:
+        yield adding, name, *words
+    for field, at_ms in expiries.items():
+        yield "HPEXPIREAT", name, at_ms, "FIELDS", 1, field
+
+
+def _rest_of_stream(name: bytes, content: Any) -> Iterator[Command]:
+    (last_id, deleted_id, added, _), entries, _ = content
+    for entry_id, fields in entries[1:]:
+        yield "XADD", name, _text(entry_id), *fields
+    yield "XSETID", name, _text(last_id), "ENTRIESADDED", added, "MAXDELETEDID", _text(deleted_id)
+
+
+def _text(entry_id: bytes) -> str:
+    return f"{int.from_bytes(entry_id[:8], 'big')}-{int.from_bytes(entry_id[8:], 'big')}"

@@ -1,0 +1,273 @@
+"""Acts as a replica of a Redis server: receives its RDB snapshot and then its replication stream.
+
+Both are buffered in temporary files, because a master drops a replica that reads too slowly. After a broken link the
+stream is resumed by a partial resynchronization.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import IO, Any, Final, NamedTuple
+
+import hiredis
+
+from respkv.admin.client import READ_BYTES, Address, Client, ClientError, parse_info
+from respkv.admin.transfer.files import stream_database
+from respkv.admin.transfer.protocol import (
+    LINE_BYTES_MAX,
+    MARK_BYTES,
+    BadReplication,
+    CommandStream,
+    Resync,
+    interpreting,
+    parse_resync,
+    parse_snapshot_header,
+)
+from respkv.admin.transfer.rewriting import for_client
+from respkv.fileio.disk import naming
+
+TIMEOUT_S: Final = 60.0
+_ACK_EVERY_S: Final = 1.0
+_RETRY_S: Final = 1.0
+_VERSION: Final = "9.1.0"  # of the Valkey whose files are understood
+_KEPT_BYTES: Final = 64 << 20  # of writes that were used, before their file is emptied
+
+START_AGAIN: Final = "begin again with an empty target"
+_KEPT_TOO_LITTLE: Final = (
+    f"the link broke, and the old server has not kept all that it wrote since (repl-backlog-size); {START_AGAIN}"
+)
+_RESTARTED: Final = (
+    f"the old server was restarted, and cannot tell what it wrote since; {START_AGAIN}, "
+    "or use the target if the old server has lost data: it has the writes that were received"
+)
+
+
+class Write(NamedTuple):
+    """A command that changed data, as a client would send it. `end` is the replication offset after it."""
+
+    database: int
+    command: list[bytes]
+    end: int
+
+
+class _Link(Client):
+    """To the other server, in bytes."""
+
+    def __init__(self, address: Address) -> None:
+        super().__init__(address, TIMEOUT_S)
+        self._data = b""
+
+    def line(self) -> bytes:
+        """The next one that is not empty: such are sent while the file is being made."""
+        while True:
+            line, end, rest = self._data.partition(b"\n")
+            if end:
+                self._data = rest
+                if line.strip():
+                    return line.strip()
+            elif len(line) > LINE_BYTES_MAX:
+                raise BadReplication("a line that does not end", line)
+            else:
+                self._data += self._receive()
+
+    def some(self, most: int) -> bytes:
+        """The next bytes, up to so many."""
+        data = self._data or self._receive()
+        self._data = data[most:]
+        return data[:most]
+
+    def within(self, seconds: float) -> bytes:
+        """The next bytes; none if nothing comes for so long."""
+        self._socket.settimeout(seconds)
+        try:
+            return self.some(READ_BYTES)
+        except ClientError as error:
+            if isinstance(error.__cause__, TimeoutError):
+                return b""
+            raise
+
+    def _receive(self) -> bytes:
+        try:
+            data = self._socket.recv(READ_BYTES)
+        except OSError as error:
+            raise ClientError(f"no answer: {error.strerror or error}") from error
+        if not data:
+            raise ClientError("the server closed the connection")
+        return data
+
+    def begin(self, replication: bytes, offset: int) -> Resync:
+        """Requests the stream from `offset` on. Raises ClientError."""
+        self.call("REPLCONF", "capa", "eof", "capa", "psync2")
+        with suppress(ClientError):  # Redis does not ask for it
+            self.call("REPLCONF", "version", _VERSION)
+        self.send("PSYNC", replication, b"%d" % offset)
+        answer = self.line()
+        if answer[:1] == b"-":
+            text = answer[1:].decode(errors="replace")
+            raise ClientError(text, text.partition(" ")[0])
+        return parse_resync(answer)
+
+    def send(self, *command: Any) -> None:
+        try:
+            self._socket.sendall(hiredis.pack_command(command))
+        except OSError as error:
+            raise ClientError(f"no answer: {error.strerror or error}") from None
+
+
+class Replication:
+    """Of the server at `address`. `snapshot` is the RDB file; `writes` come behind it.
+
+    Raises:
+        ClientError: it cannot be reached, or does not take replicas.
+        OSError: the temporary directory has no room.
+    """
+
+    def __init__(self, address: Address) -> None:
+        self.address = address
+        self.failure = ""  # why nothing more will come
+        self._link = _Link(address)
+        self.id, offset = self._link.begin(b"?", -1)
+        if offset is None:
+            raise BadReplication("no snapshot", b"+CONTINUE")
+        self._offset = offset
+        self.given = self._offset  # the offset up to which `writes` has yielded the stream
+        self.snapshot: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - it lasts as long as this
+        try:
+            with naming(tempfile.gettempdir()):
+                self._receive_snapshot()
+        except ClientError as error:
+            raise ClientError(f"{address} has not sent all of its data: {error}; {START_AGAIN}") from None
+        self._database = stream_database(self.snapshot)
+        self._reader = CommandStream()
+        self._taken = 0  # bytes of the stream's file that the reader has
+        self._stream: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115
+        self._changing = threading.Lock()  # of the stream, and how much has come
+        self._received = 0
+        self._has_ended = False
+        threading.Thread(target=self._follow, daemon=True).start()
+
+    def _receive_snapshot(self) -> None:
+        header = parse_snapshot_header(self._link.line())
+        if isinstance(header, int):
+            left = header
+            while left:
+                data = self._link.some(left)
+                left -= len(data)
+                self.snapshot.write(data)
+            self.snapshot.flush()
+            return
+        mark, tail = header, b""
+        while tail != mark:  # nothing comes behind it before the first ACK
+            data = self._link.some(READ_BYTES)
+            self.snapshot.write(data)
+            tail = (tail + data)[-MARK_BYTES:]
+        self.snapshot.truncate(self.snapshot.tell() - MARK_BYTES)
+        self.snapshot.flush()
+
+    def _follow(self) -> None:
+        """In a thread: keeps what comes, and says how much that is. A server that is still busy with the snapshot does
+        not hear it, and sends nothing before it has: so it is said again and again."""
+        told_at, heard_at = 0.0, time.monotonic()
+        while not self._has_ended:
+            try:
+                if time.monotonic() - told_at >= _ACK_EVERY_S:
+                    told_at = time.monotonic()
+                    self._link.send("REPLCONF", "ACK", b"%d" % self._end())
+                data = self._link.within(_ACK_EVERY_S)
+                if not data and time.monotonic() - heard_at >= TIMEOUT_S:
+                    raise ClientError("no answer")
+            except ClientError:
+                if not self._has_ended:
+                    self._reconnect()
+                    heard_at = time.monotonic()
+                continue
+            if not data:
+                continue
+            heard_at = time.monotonic()
+            with self._changing:
+                try:
+                    self._stream.write(data)
+                    self._stream.flush()
+                except OSError as error:
+                    self._fail(f"{tempfile.gettempdir()}: {error.strerror}")
+                    return
+                self._received += len(data)
+
+    def _end(self) -> int:
+        """Of what has come, as the other server counts."""
+        with self._changing:
+            return self._offset + self._received
+
+    def _fail(self, reason: str) -> None:
+        self.failure, self._has_ended = reason, True
+
+    def _reconnect(self) -> None:
+        """Goes on where the link broke, as soon as the server is back. At once: a busy server soon overwrites what it
+        keeps."""
+        wait_s = 0.0
+        while not self._has_ended:
+            self._link.close()
+            time.sleep(wait_s)
+            wait_s = _RETRY_S
+            try:
+                self._link = _Link(self.address)
+                resync = self._link.begin(self.id, self._end() + 1)
+            except BadReplication as error:
+                self._fail(str(error))
+                return
+            except ClientError:
+                continue
+            if resync.offset is None:
+                self.id = resync.id or self.id  # a new one after a restart
+            else:
+                self._fail(_KEPT_TOO_LITTLE if resync.id == self.id else _RESTARTED)
+            return
+
+    def written(self) -> int:
+        """The server's current replication offset. Raises ClientError, also if that offset belongs to another history
+        than the one that is followed."""
+        with Client(self.address, TIMEOUT_S) as client:
+            info = parse_info(client.text("INFO", "replication"))
+        if self.id.decode() not in (info["master_replid"], info["master_replid2"]):
+            raise ClientError(_RESTARTED)
+        return int(info["master_repl_offset"])
+
+    def writes(self) -> Iterator[Write]:
+        """Yields the writes that were received and not yet yielded. Raises ClientError, before it yields any, if the
+        stream has ended for good."""
+        failure, start = self.failure, self.given
+        while True:
+            while parsed := self._reader.take():
+                command, size = parsed
+                self.given += size
+                with interpreting(command):
+                    if command[0].upper() == b"SELECT":
+                        self._database = int(command[1])
+                    elif write := for_client(command):
+                        yield Write(self._database, write, self.given)
+            if not (data := self._take()):
+                break
+            self._reader.feed(data)
+        if failure and self.given == start:
+            raise ClientError(failure)
+
+    def _take(self) -> bytes:
+        """The next bytes of the stream's file, which is emptied from time to time."""
+        with self._changing:
+            if self._taken == self._received >= _KEPT_BYTES:
+                self._stream.seek(0)
+                self._stream.truncate()
+                self._offset += self._taken
+                self._received = self._taken = 0
+            data = os.pread(self._stream.fileno(), min(READ_BYTES, self._received - self._taken), self._taken)
+        self._taken += len(data)
+        return data
+
+    def close(self) -> None:
+        self._has_ended = True
+        self._link.close()

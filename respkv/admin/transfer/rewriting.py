@@ -1,0 +1,98 @@
+"""Turns the commands of a replication stream into commands that a client may send.
+
+A master sends its replicas some commands and options that no server accepts from a client, and some that concern only
+state which respkv does not have.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import respkv.commands  # noqa: F401 - fills the table
+from respkv.commands.core.table import resolve, spec_keys
+from respkv.reply import RespError
+
+_DROPPED: Final = frozenset(
+    (
+        *(b"PING", b"REPLCONF", b"PUBLISH", b"SPUBLISH"),
+        *(b"MULTI", b"EXEC"),  # the writes of a transaction are applied one by one, as they may span shards
+        *(b"XCFGSET", b"XIDMPRECORD"),  # the deduplication state of idempotent stream producers (Redis 8.6)
+        b"TRIMSLOTS",  # removes keys that another master has taken over (Redis 8.4)
+    )
+)
+_STREAM_FLAGS: Final = frozenset((b"NOMKSTREAM", b"KEEPREF", b"DELREF", b"ACKED"))
+_DROPPED_STREAM_OPTIONS: Final = {b"LIMIT": 2, b"IDMPAUTO": 2, b"IDMP": 3}
+"""Their length in words. A master replicates a trim with its exact result, so a replica ignores LIMIT."""
+
+
+def for_client(command: list[bytes]) -> list[bytes] | None:
+    """The command with the same effect, its name in upper case; None if it changes no data."""
+    name = command[0].upper()
+    if name in _DROPPED or (name == b"CLUSTER" and command[1].upper() == b"SYNCSLOTS"):
+        return None
+    if name in (b"XADD", b"XTRIM"):
+        return [name, command[1], *_stream_arguments(command[2:])]
+    if name == b"FUNCTION":
+        return [name, *_repeatable_function(command[1].upper(), command[2:])]
+    return [b"RESTORE" if name == b"RESTORE-ASKING" else name, *command[1:]]
+
+
+def _repeatable_function(subcommand: bytes, words: list[bytes]) -> list[bytes]:
+    """Makes loading a library repeatable: every master of a cluster loads the same ones."""
+    if subcommand == b"LOAD":
+        return [subcommand, b"REPLACE", words[-1]]
+    if subcommand == b"RESTORE" and words[-1].upper() != b"FLUSH":
+        return [subcommand, words[0], b"REPLACE"]
+    return [subcommand, *words]
+
+
+def _stream_arguments(words: list[bytes]) -> list[bytes]:
+    """The arguments after the key of XADD or XTRIM, without the options that must be dropped."""
+    kept: list[bytes] = []
+    at = 0
+    while at < len(words):
+        option = words[at].upper()
+        if option in _DROPPED_STREAM_OPTIONS:
+            at += _DROPPED_STREAM_OPTIONS[option]
+            continue
+        if option in (b"MAXLEN", b"MINID"):
+            length = 3 if words[at + 1] in (b"=", b"~") else 2
+        elif option in _STREAM_FLAGS:
+            length = 1
+        else:
+            break  # the entry ID
+        kept += words[at : at + length]
+        at += length
+    return kept + words[at:]
+
+
+def keys_of(command: Sequence[bytes]) -> Sequence[bytes]:
+    """The keys that the command names; none if respkv does not know the command."""
+    try:
+        return spec_keys(resolve(command), command)
+    except RespError:
+        return ()
+
+
+def is_replayable(command: Sequence[bytes]) -> bool:
+    """Whether the command is certain to repeat its effect, given the same values in the keys that it names.
+
+    SORT also reads the keys that match its patterns, and its order depends on the server. Redis 8.8 replicates a wrong
+    threshold for `MINID ~` with DELREF or ACKED, and replaces the `~` by `=`.
+    """
+    if command[0] in (b"XADD", b"XTRIM"):
+        options = set(map(bytes.upper, command[2:8]))
+        return b"MINID" not in options or options.isdisjoint((b"DELREF", b"ACKED"))
+    return command[0] != b"SORT"
+
+
+def other_databases(command: Sequence[bytes]) -> list[int]:
+    """The databases that the command names in its arguments."""
+    if command[0] == b"MOVE":
+        return [int(command[2])]
+    if command[0] == b"SWAPDB":
+        return [int(command[1]), int(command[2])]
+    if command[0] == b"COPY":
+        return [int(command[at + 1]) for at in range(3, len(command) - 1) if command[at].upper() == b"DB"][-1:]
+    return []

@@ -1,0 +1,1 @@
+"""List, set and hash commands."""

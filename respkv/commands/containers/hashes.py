@@ -1,0 +1,330 @@
+"""The commands of hashes: fields with a value each."""
+
+from __future__ import annotations
+
+from operator import itemgetter
+
+from respkv import errors
+from respkv.commands.core import longdouble
+from respkv.commands.core.args import INT_MAX, INT_MIN, integer, integer_else
+from respkv.commands.core.context import Context
+from respkv.commands.core.members import random_members, scan_members
+from respkv.commands.core.results import notify_removal
+from respkv.commands.core.table import command
+from respkv.keyspace.collections.hashes import HashValue
+from respkv.keyspace.db import Db
+from respkv.keyspace.events import HASH
+from respkv.reply import OK, Reply
+from respkv.reply_limit import Meter
+
+
+def _set_all(db: Db, args: list[bytes], name: str) -> int:
+    """How many of the fields are new."""
+    if len(args) % 2:
+        raise errors.arity(name)
+    value = db.changing(HashValue, args[1], whole=False)
+    created = sum(map(value.put, args[2::2], args[3::2]))
+    db.notify(HASH, b"hset", args[1])
+    return created
+
+
+@command(
+    "HSET",
+    arity=-4,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="hash",
+    since="2.0.0",
+    summary="Set fields of a hash",
+    complexity="O(1) a field",
+    syntax="key (field_value: field value)...",
+    history=("4.0.0 Takes several fields",),
+)
+def hset(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _set_all(db, args, "hset")
+
+
+@command(
+    "HMSET",
+    arity=-4,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="hash",
+    since="2.0.0",
+    summary="Set fields of a hash",
+    complexity="O(N) for N fields",
+    syntax="key (field_value: field value)...",
+    deprecated="4.0.0 `HSET` with several fields",
+)
+def hmset(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    _set_all(db, args, "hmset")
+    return OK
+
+
+@command(
+    "HSETNX",
+    arity=4,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW insert",
+    group="hash",
+    since="2.0.0",
+    summary="Set a field of a hash unless it is there",
+    syntax="key field value",
+)
+def hsetnx(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.changing(HashValue, args[1], whole=False)
+    if args[2] in value:
+        return 0
+    value.put(args[2], args[3])
+    db.notify(HASH, b"hset", args[1])
+    return 1
+
+
+@command(
+    "HGET",
+    arity=3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="hash",
+    since="2.0.0",
+    summary="Read a field of a hash",
+    syntax="key field",
+)
+def hget(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.collection(HashValue, args[1], whole=False)
+    return None if value is None else value.get(args[2])
+
+
+@command(
+    "HMGET",
+    arity=-3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="hash",
+    since="2.0.0",
+    summary="Read several fields of a hash",
+    complexity="O(N) for N fields",
+    syntax="key field...",
+)
+def hmget(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.collection(HashValue, args[1], whole=False)
+    return [None] * (len(args) - 2) if value is None else Meter().collect(map(value.get, args[2:]))
+
+
+@command(
+    "HGETALL",
+    arity=2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="hash",
+    since="2.0.0",
+    summary="Read a whole hash",
+    complexity="O(N) for N fields",
+    tips="nondeterministic_output_order",
+    syntax="key",
+)
+def hgetall(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.collection(HashValue, args[1])
+    return {} if value is None else value.listed_items()
+
+
+@command(
+    "HKEYS",
+    arity=2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="hash",
+    since="2.0.0",
+    summary="List the fields of a hash",
+    complexity="O(N) for N fields",
+    tips="nondeterministic_output_order",
+    syntax="key",
+)
+def hkeys(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.collection(HashValue, args[1])
+    return [] if value is None else list(value.listed_fields())
+
+
+@command(
+    "HVALS",
+    arity=2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="hash",
+    since="2.0.0",
+    summary="List the values in a hash",
+    complexity="O(N) for N fields",
+    tips="nondeterministic_output_order",
+    syntax="key",
+)
+def hvals(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.collection(HashValue, args[1])
+    return [] if value is None else Meter().collect(map(itemgetter(1), value.items()))
+
+
+@command(
+    "HLEN",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO",
+    group="hash",
+    since="2.0.0",
+    summary="Count the fields of a hash",
+    syntax="key",
+)
+def hlen(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.collection(HashValue, args[1])
+    return 0 if value is None else len(value)
+
+
+@command(
+    "HSTRLEN",
+    arity=3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO",
+    group="hash",
+    since="3.2.0",
+    summary="Tell how long the value of a field is",
+    syntax="key field",
+)
+def hstrlen(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.collection(HashValue, args[1], whole=False)
+    return 0 if value is None else len(value.get(args[2]) or b"")
+
+
+@command(
+    "HEXISTS",
+    arity=3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO",
+    group="hash",
+    since="2.0.0",
+    summary="Tell whether a hash has a field",
+    syntax="key field",
+)
+def hexists(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.collection(HashValue, args[1], whole=False)
+    return int(value is not None and args[2] in value)
+
+
+@command(
+    "HDEL",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="hash",
+    since="2.0.0",
+    summary="Delete fields of a hash",
+    complexity="O(N) for N fields",
+    syntax="key field...",
+    history=("2.4.0 Takes several fields",),
+)
+def hdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.collection(HashValue, args[1], whole=False)
+    if value is None:
+        return 0
+    deleted = sum([value.pop(field) is not None for field in args[2:]])
+    if deleted:
+        notify_removal(db, HashValue, b"hdel", args[1])
+    return deleted
+
+
+@command(
+    "HINCRBY",
+    arity=4,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW access update",
+    group="hash",
+    since="2.0.0",
+    summary="Add to an integer in a hash",
+    syntax="key field increment:integer",
+)
+def hincrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    increment = integer(args[3])
+    value = db.changing(HashValue, args[1], whole=False)
+    old = value.get(args[2])
+    total = (0 if old is None else integer_else(old, "hash value is not an integer")) + increment
+    if not INT_MIN <= total <= INT_MAX:
+        raise errors.increment_overflow()
+    value.replace(args[2], b"%d" % total)
+    db.notify(HASH, b"hincrby", args[1])
+    return total
+
+
+@command(
+    "HINCRBYFLOAT",
+    arity=4,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW access update",
+    group="hash",
+    since="2.6.0",
+    summary="Add to a floating-point number in a hash",
+    syntax="key field increment:double",
+)
+def hincrbyfloat(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    increment = longdouble.parse(args[3])
+    if increment is None:
+        raise errors.not_float()
+    if isinstance(increment, float):
+        raise errors.generic("value is NaN or Infinity")
+    value = db.changing(HashValue, args[1], whole=False)
+    old = value.get(args[2])
+    number = longdouble.parse(b"0" if old is None else old)
+    if number is None:
+        raise errors.generic("hash value is not a float")
+    total = longdouble.add(number, increment)
+    if total is None or isinstance(total, float):
+        raise errors.increment_not_finite()
+    text = longdouble.text_of(total)
+    value.replace(args[2], text)
+    db.notify(HASH, b"hincrbyfloat", args[1])
+    return text
+
+
+@command(
+    "HRANDFIELD",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="hash",
+    since="6.2.0",
+    summary="Pick fields of a hash at random",
+    complexity="O(N) for N fields",
+    tips="nondeterministic_output",
+    syntax="key [options: count:integer [WITHVALUES]]",
+)
+def hrandfield(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return random_members(db, HashValue, args, ctx, b"WITHVALUES")
+
+
+@command(
+    "HSCAN",
+    arity=-3,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="hash",
+    since="2.8.0",
+    summary="Walk through a hash, some fields at a time",
+    complexity="O(1) for a call, O(N) to walk through N fields",
+    tips="nondeterministic_output",
+    syntax="key cursor:integer [MATCH pattern] [COUNT count:integer] [NOVALUES@7.4.0]",
+)
+def hscan(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    cursor, found = scan_members(db, HashValue, args)
+    return [cursor, [word for item in found for word in item]]

@@ -1,0 +1,485 @@
+"""The list commands but those that wait.
+
+`push`, `pop` and `move` do what their commands have in common, events included, for other commands to call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import islice
+from typing import Final
+
+from respkv import errors
+from respkv.commands.core.args import at_least, integer
+from respkv.commands.core.context import Context
+from respkv.commands.core.results import notify_removal
+from respkv.commands.core.table import KeySpec, command, counted_keys
+from respkv.keyspace.collections.lists import ListValue
+from respkv.keyspace.db import Db
+from respkv.keyspace.events import LIST
+from respkv.reply import NULL_ARRAY, OK, Reply
+from respkv.reply_limit import Meter
+
+_SIDES: Final = {b"LEFT": True, b"RIGHT": False}
+_SOURCE: Final = KeySpec(1, 0, 1, ("RW", "access", "delete"))
+_TARGET: Final = KeySpec(2, 0, 1, ("RW", "insert"))
+
+
+def is_left(text: bytes) -> bool:
+    """LEFT or RIGHT, the two ends of a list. Raises RespError."""
+    found = _SIDES.get(text.upper())
+    if found is None:
+        raise errors.syntax()
+    return found
+
+
+# --- the ends ---
+
+
+def push(db: Db, key: bytes, items: list[bytes], *, left: bool) -> int:
+    """Adds `items` to one end, one after the other; how many the list has then. Raises RespError (WRONGTYPE)."""
+    value = db.changing(ListValue, key)
+    if left:
+        value.splice(0, 0, items[::-1])
+    else:
+        value.extend(items)
+    db.notify(LIST, b"lpush" if left else b"rpush", key)
+    return len(value)
+
+
+def pop(db: Db, key: bytes, count: int, *, left: bool) -> list[bytes] | None:
+    """Takes up to `count` items, at least one, from one end, the outermost first; None if there is no list.
+
+    Raises RespError (WRONGTYPE).
+    """
+    value = db.collection(ListValue, key)
+    if value is None:
+        return None
+    if left:
+        found = value.take(0, count)
+    else:
+        found = value.take(max(0, len(value) - count), count)
+        found.reverse()
+    notify_removal(db, ListValue, b"lpop" if left else b"rpop", key)
+    return found
+
+
+def move(db: Db, source: bytes, target: bytes, *, from_left: bool, to_left: bool) -> bytes | None:
+    """Takes an item from one end of a list and adds it to one of another, or of the same, list; None if there is none.
+
+    Raises RespError (WRONGTYPE).
+    """
+    value = db.collection(ListValue, source)
+    if value is None:
+        return None
+    last = len(value) - 1
+    [item] = value.slice(0, 1) if from_left else value.slice(last, last + 1)
+    if source == target:  # it is added first: a list that is empty for a moment would lose its expiry
+        value.splice(0 if to_left else last + 1, 0, [item])
+        value.splice((0 if from_left else last) + to_left, 1, [])
+        db.notify(LIST, b"lpush" if to_left else b"rpush", target)
+    else:
+        push(db, target, [item], left=to_left)
+        value.splice(0 if from_left else last, 1, [])
+    notify_removal(db, ListValue, b"lpop" if from_left else b"rpop", source)
+    return item
+
+
+@command(
+    "LPUSH",
+    arity=-3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW insert",
+    group="list",
+    since="1.0.0",
+    summary="Add elements to the beginning of a list",
+    complexity="O(1) an element",
+    syntax="key element...",
+    history=("2.4.0 Takes several elements",),
+)
+def lpush(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return push(db, args[1], args[2:], left=True)
+
+
+@command(
+    "RPUSH",
+    arity=-3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW insert",
+    group="list",
+    since="1.0.0",
+    summary="Add elements to the end of a list",
+    complexity="O(1) an element",
+    syntax="key element...",
+    history=("2.4.0 Takes several elements",),
+)
+def rpush(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return push(db, args[1], args[2:], left=False)
+
+
+@command(
+    "LPUSHX",
+    arity=-3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW insert",
+    group="list",
+    since="2.2.0",
+    summary="Add elements to the beginning of a list that exists",
+    complexity="O(1) an element",
+    syntax="key element...",
+    history=("4.0.0 Takes several elements",),
+)
+def lpushx(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return push(db, args[1], args[2:], left=True) if db.exists(args[1]) else 0
+
+
+@command(
+    "RPUSHX",
+    arity=-3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW insert",
+    group="list",
+    since="2.2.0",
+    summary="Add elements to the end of a list that exists",
+    complexity="O(1) an element",
+    syntax="key element...",
+    history=("4.0.0 Takes several elements",),
+)
+def rpushx(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return push(db, args[1], args[2:], left=False) if db.exists(args[1]) else 0
+
+
+def _pop(db: Db, args: list[bytes], name: str, *, left: bool) -> Reply:
+    if len(args) == 2:
+        found = pop(db, args[1], 1, left=left)
+        return None if found is None else found[0]
+    if len(args) > 3:
+        raise errors.arity(name)
+    count = at_least(0, args[2], "value is out of range, must be positive")
+    if not count:
+        return NULL_ARRAY if db.collection(ListValue, args[1]) is None else []
+    found = pop(db, args[1], count, left=left)
+    return NULL_ARRAY if found is None else found
+
+
+@command(
+    "LPOP",
+    arity=-2,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW access delete",
+    group="list",
+    since="1.0.0",
+    summary="Take elements from the beginning of a list",
+    complexity="O(N) for N elements returned",
+    syntax="key [count:integer@6.2.0]",
+    history=("6.2.0 Takes `count`",),
+)
+def lpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _pop(db, args, "lpop", left=True)
+
+
+@command(
+    "RPOP",
+    arity=-2,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW access delete",
+    group="list",
+    since="1.0.0",
+    summary="Take elements from the end of a list",
+    complexity="O(N) for N elements returned",
+    syntax="key [count:integer@6.2.0]",
+    history=("6.2.0 Takes `count`",),
+)
+def rpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _pop(db, args, "rpop", left=False)
+
+
+def pop_first(db: Db, args: Sequence[bytes]) -> Reply:
+    """LMPOP from the number of its keys on: takes from the first list that there is."""
+    keys_count = at_least(1, args[0], "numkeys should be greater than 0")
+    if keys_count + 1 >= len(args):
+        raise errors.syntax()
+    left = is_left(args[keys_count + 1])
+    count, options = 1, args[keys_count + 2 :]
+    if options:
+        if len(options) < 2 or options[0].upper() != b"COUNT":
+            raise errors.syntax()
+        count = at_least(1, options[1], "count should be greater than 0")
+        if len(options) > 2:
+            raise errors.syntax()
+    for key in args[1 : keys_count + 1]:
+        found = pop(db, key, count, left=left)
+        if found is not None:
+            return [key, found]
+    return NULL_ARRAY
+
+
+@command(
+    "LMPOP",
+    arity=-4,
+    flags="write movablekeys",
+    group="list",
+    since="7.0.0",
+    key_specs=(counted_keys(1, "RW access delete"),),
+    summary="Take elements from the first of several lists that there is",
+    complexity="O(N+M) for N keys and M elements returned",
+    syntax="numkeys:integer key... (where: LEFT | RIGHT) [COUNT count:integer]",
+)
+def lmpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return pop_first(db, args[1:])
+
+
+@command(
+    "LMOVE",
+    arity=5,
+    flags="write denyoom",
+    keys=(1, 2, 1),
+    key_specs=(_SOURCE, _TARGET),
+    group="list",
+    since="6.2.0",
+    summary="Move an element from one list to another",
+    syntax="source:key#0 destination:key#1 (wherefrom: LEFT | RIGHT) (whereto: LEFT | RIGHT)",
+)
+def lmove(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return move(db, args[1], args[2], from_left=is_left(args[3]), to_left=is_left(args[4]))
+
+
+@command(
+    "RPOPLPUSH",
+    arity=3,
+    flags="write denyoom",
+    keys=(1, 2, 1),
+    key_specs=(_SOURCE, _TARGET),
+    group="list",
+    since="1.2.0",
+    summary="Move the last element of a list to the beginning of another",
+    syntax="source:key#0 destination:key#1",
+    deprecated="6.2.0 `LMOVE` with `RIGHT` and `LEFT`",
+)
+def rpoplpush(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return move(db, args[1], args[2], from_left=False, to_left=True)
+
+
+# --- positions ---
+
+
+def _range(start: int, stop: int, length: int) -> tuple[int, int]:
+    """The places from `start` to before the second number, of what Redis calls `start` and `stop`: both are included,
+    and negative ones count from the end."""
+    start = max(0, start + length if start < 0 else start)
+    end = min(length, (stop + length if stop < 0 else stop) + 1)
+    return (start, end) if start < end else (0, 0)
+
+
+@command(
+    "LLEN",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO",
+    group="list",
+    since="1.0.0",
+    summary="Count the elements of a list",
+    syntax="key",
+)
+def llen(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.collection(ListValue, args[1])
+    return 0 if value is None else len(value)
+
+
+@command(
+    "LRANGE",
+    arity=4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="list",
+    since="1.0.0",
+    summary="Read a part of a list",
+    complexity="O(S+N) for N elements returned; S is the logarithm of all",
+    syntax="key start:integer stop:integer",
+)
+def lrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    start, stop = integer(args[2]), integer(args[3])
+    value = db.collection(ListValue, args[1])
+    return [] if value is None else value.slice(*_range(start, stop, len(value)), Meter())
+
+
+@command(
+    "LINDEX",
+    arity=3,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="list",
+    since="1.0.0",
+    summary="Read an element of a list",
+    complexity="O(N)",
+    syntax="key index:integer",
+)
+def lindex(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.collection(ListValue, args[1])
+    if value is None:
+        return None
+    at = _place(args[2], len(value))
+    return None if at is None else value.slice(at, at + 1)[0]
+
+
+def _place(text: bytes, length: int) -> int | None:
+    """An index from the beginning; None if there is no such element. Raises RespError."""
+    index = integer(text)
+    if index < 0:
+        index += length
+    return index if 0 <= index < length else None
+
+
+@command(
+    "LSET",
+    arity=4,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="list",
+    since="1.0.0",
+    summary="Replace an element of a list",
+    complexity="O(N)",
+    syntax="key index:integer element",
+)
+def lset(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.collection(ListValue, args[1])
+    if value is None:
+        raise errors.no_such_key()
+    at = _place(args[2], len(value))
+    if at is None:
+        raise errors.generic("index out of range")
+    value.splice(at, 1, [args[3]])
+    db.notify(LIST, b"lset", args[1])
+    return OK
+
+
+@command(
+    "LTRIM",
+    arity=4,
+    flags="write",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="list",
+    since="1.0.0",
+    summary="Remove all of a list but a part",
+    complexity="O(N) for N elements removed",
+    syntax="key start:integer stop:integer",
+)
+def ltrim(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    start, stop = integer(args[2]), integer(args[3])
+    value = db.collection(ListValue, args[1])
+    if value is not None:
+        start, end = _range(start, stop, len(value))
+        value.keep(start, end)
+        notify_removal(db, ListValue, b"ltrim", args[1])
+    return OK
+
+
+# --- elements with a value ---
+
+
+@command(
+    "LINSERT",
+    arity=5,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    access="RW insert",
+    group="list",
+    since="2.2.0",
+    summary="Add an element before or behind another one",
+    complexity="O(N) for N elements before that",
+    syntax="key (where: BEFORE | AFTER) pivot element",
+)
+def linsert(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    where = args[2].upper()
+    if where not in (b"BEFORE", b"AFTER"):
+        raise errors.syntax()
+    value = db.collection(ListValue, args[1])
+    if value is None:
+        return 0
+    at = next(value.find(args[3], len(value)), None)
+    if at is None:
+        return -1
+    value.splice(at + (where == b"AFTER"), 0, [args[4]])
+    db.notify(LIST, b"linsert", args[1])
+    return len(value)
+
+
+@command(
+    "LREM",
+    arity=4,
+    flags="write",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="list",
+    since="1.0.0",
+    summary="Remove elements that have a value",
+    complexity="O(N+M) for N elements of which M are removed",
+    syntax="key count:integer element",
+)
+def lrem(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    count = integer(args[2])
+    value = db.collection(ListValue, args[1])
+    if value is None:
+        return 0
+    found = value.find(args[3], len(value), backwards=count < 0)
+    positions = list(islice(found, min(abs(count) or len(value), len(value))))
+    if positions:
+        value.remove(positions if count < 0 else positions[::-1])
+        notify_removal(db, ListValue, b"lrem", args[1])
+    return len(positions)
+
+
+@command(
+    "LPOS",
+    arity=-3,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="list",
+    since="6.0.6",
+    summary="Find where an element is in a list",
+    complexity="O(N)",
+    syntax="key element [RANK rank:integer] [COUNT num-matches:integer] [MAXLEN len:integer]",
+)
+def lpos(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    rank, count, length_max = _lpos_options(args[3:])
+    value = db.collection(ListValue, args[1])
+    if value is None:
+        return None if count is None else []
+    found = value.find(args[2], length_max or len(value), backwards=rank < 0)
+    later = islice(found, min(abs(rank) - 1, len(value)), None)
+    if count is None:
+        return next(later, None)
+    return list(islice(later, min(count or len(value), len(value))))
+
+
+def _lpos_options(words: Sequence[bytes]) -> tuple[int, int | None, int]:
+    """RANK, COUNT (None without), MAXLEN. Raises RespError."""
+    rank, count, length_max = 1, None, 0
+    for at in range(0, len(words), 2):
+        name = words[at].upper()
+        if at + 1 == len(words) or name not in (b"RANK", b"COUNT", b"MAXLEN"):
+            raise errors.syntax()
+        if name == b"RANK":
+            rank = integer(words[at + 1])
+            if not rank:
+                raise errors.generic(
+                    "RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to "
+                    "start from the end of the list"
+                )
+        elif name == b"COUNT":
+            count = at_least(0, words[at + 1], "COUNT can't be negative")
+        else:
+            length_max = at_least(0, words[at + 1], "MAXLEN can't be negative")
+    return rank, count, length_max

@@ -1,0 +1,401 @@
+"""The commands of sets."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from itertools import islice, repeat
+
+from respkv import errors
+from respkv.commands.core.args import at_least
+from respkv.commands.core.context import Context
+from respkv.commands.core.members import random_members, scan_members
+from respkv.commands.core.results import notify_removal, store
+from respkv.commands.core.table import KeySpec, command, counted_keys
+from respkv.keyspace.collections.sets import SetValue
+from respkv.keyspace.db import Db
+from respkv.keyspace.events import SET
+from respkv.keyspace.suspension import in_pieces
+from respkv.reply import OrderedSet, Reply
+
+# --- one set ---
+
+
+@command(
+    "SADD",
+    arity=-3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW insert",
+    group="set",
+    since="1.0.0",
+    summary="Add members to a set",
+    complexity="O(1) a member",
+    syntax="key member...",
+    history=("2.4.0 Takes several members",),
+)
+def sadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    added = sum(map(db.changing(SetValue, args[1]).put, args[2:], repeat(True)))
+    if added:
+        db.notify(SET, b"sadd", args[1])
+    return added
+
+
+@command(
+    "SREM",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="set",
+    since="1.0.0",
+    summary="Remove members of a set",
+    complexity="O(N) for N members",
+    syntax="key member...",
+    history=("2.4.0 Takes several members",),
+)
+def srem(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.collection(SetValue, args[1])
+    removed = 0 if value is None else sum([value.pop(member) is not None for member in args[2:]])
+    if removed:
+        notify_removal(db, SetValue, b"srem", args[1])
+    return removed
+
+
+@command(
+    "SMEMBERS",
+    arity=2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="set",
+    since="1.0.0",
+    summary="List the members of a set",
+    complexity="O(N) for N members",
+    tips="nondeterministic_output_order",
+    syntax="key",
+)
+def smembers(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.collection(SetValue, args[1])
+    return OrderedSet(() if value is None else value.listed_fields())
+
+
+@command(
+    "SISMEMBER",
+    arity=3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO",
+    group="set",
+    since="1.0.0",
+    summary="Tell whether something is a member of a set",
+    syntax="key member",
+)
+def sismember(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.collection(SetValue, args[1])
+    return int(value is not None and args[2] in value)
+
+
+@command(
+    "SMISMEMBER",
+    arity=-3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="set",
+    since="6.2.0",
+    summary="Tell of several things whether they are members of a set",
+    complexity="O(N) for N members",
+    syntax="key member...",
+)
+def smismember(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.collection(SetValue, args[1])
+    return [int(value is not None and member in value) for member in args[2:]]
+
+
+@command(
+    "SCARD",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO",
+    group="set",
+    since="1.0.0",
+    summary="Count the members of a set",
+    syntax="key",
+)
+def scard(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.collection(SetValue, args[1])
+    return 0 if value is None else len(value)
+
+
+@command(
+    "SPOP",
+    arity=-2,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW access delete",
+    group="set",
+    since="1.0.0",
+    summary="Remove members of a set at random, and return them",
+    complexity="O(1) without a number, else O(N) for N members",
+    tips="nondeterministic_output",
+    syntax="key [count:integer@3.2.0]",
+    history=("3.2.0 Takes a number of members",),
+)
+def spop(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    if len(args) > 3:
+        raise errors.syntax()
+    count = 1 if len(args) == 2 else at_least(0, args[2], "value is out of range, must be positive")
+    value = db.collection(SetValue, args[1])
+    found = [] if value is None else value.pick_several(count, ctx.rng)
+    if value is not None and found:
+        if count > 1 and len(found) == len(value):
+            db.delete(args[1])
+        else:
+            for member in found:
+                value.pop(member)
+        notify_removal(db, SetValue, b"spop", args[1])
+    if len(args) == 2:
+        return found[0] if found else None
+    return OrderedSet(found)
+
+
+@command(
+    "SRANDMEMBER",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="set",
+    since="1.0.0",
+    summary="Pick members of a set at random",
+    complexity="O(1) without a number, else O(N) for N members",
+    tips="nondeterministic_output",
+    syntax="key [count:integer@2.6.0]",
+    history=("2.6.0 Takes a number of members",),
+)
+def srandmember(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    if len(args) > 3:
+        raise errors.syntax()
+    return random_members(db, SetValue, args, ctx)
+
+
+@command(
+    "SSCAN",
+    arity=-3,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="set",
+    since="2.8.0",
+    summary="Walk through a set, some members at a time",
+    complexity="O(1) for a call, O(N) to walk through N members",
+    tips="nondeterministic_output",
+    syntax="key cursor:integer [MATCH pattern] [COUNT count:integer]",
+)
+def sscan(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    cursor, found = scan_members(db, SetValue, args)
+    return [cursor, [member for member, *_ in found]]
+
+
+@command(
+    "SMOVE",
+    arity=4,
+    flags="write fast",
+    keys=(1, 2, 1),
+    group="set",
+    since="1.0.0",
+    key_specs=(KeySpec(1, 0, 1, ("RW", "access", "delete")), KeySpec(2, 0, 1, ("RW", "insert"))),
+    summary="Move a member from one set to another",
+    syntax="source:key destination:key#1 member",
+)
+def smove(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    source_key, target_key, member = args[1:]
+    source = db.collection(SetValue, source_key)
+    if source is None:
+        return 0
+    target = db.changing(SetValue, target_key)
+    if member not in source:
+        return 0
+    if source_key != target_key:
+        source.pop(member)
+        notify_removal(db, SetValue, b"srem", source_key)
+        if target.add(member):
+            db.notify(SET, b"sadd", target_key)
+    return 1
+
+
+# --- several sets ---
+
+
+def _sets(db: Db, keys: Iterable[bytes]) -> list[SetValue | None]:
+    """Raises RespError (WRONGTYPE)."""
+    return [db.collection(SetValue, key) for key in keys]
+
+
+def _common(db: Db, keys: list[bytes]) -> Iterable[bytes]:
+    """The members that all of the sets have."""
+    keys = list(dict.fromkeys(keys))
+    found = [value for value in _sets(db, keys) if value is not None]
+    if len(found) < len(keys):
+        return
+    smallest, *others = sorted(found, key=len)
+    for members in in_pieces(smallest.fields(), db.suspender.check):
+        for value in others:
+            members = list(filter(value.__contains__, members))
+        yield from members
+
+
+def _union(db: Db, keys: list[bytes]) -> Iterable[bytes]:
+    return set[bytes]().union(*[value.fields() for value in _sets(db, dict.fromkeys(keys)) if value is not None])
+
+
+def _difference(db: Db, keys: list[bytes]) -> Iterable[bytes]:
+    """The members of the first set that none of the others has."""
+    first, *others = _sets(db, [keys[0], *dict.fromkeys(keys[1:])])
+    members = set(() if first is None else first.fields())
+    for value in others:
+        if value is not None:
+            smaller = len(value) < len(members)
+            members.difference_update(value.fields() if smaller else [each for each in members if each in value])
+    return members
+
+
+def _listed(db: Db, members: Iterable[bytes]) -> OrderedSet:
+    """The reply with these members: a few integers are in ascending order, as in Redis."""
+    found = list(members)
+    return OrderedSet(db.encodings.as_intset(found, len(found)) or found)
+
+
+def _store(db: Db, args: list[bytes], combine: Callable[[Db, list[bytes]], Iterable[bytes]], event: bytes) -> int:
+    """Makes the set under the first key what the others come to. Returns how many members that has."""
+    return store(db, SetValue, event, args[1], list(combine(db, args[2:])))
+
+
+_SOURCES = KeySpec(2, -1, 1, ("RO", "access"))
+_OVERWRITES = (KeySpec(1, 0, 1, ("OW", "update")), _SOURCES)
+_ORDER = "nondeterministic_output_order"
+_COMMON_COMPLEXITY = "O(N*M) for M sets of which the smallest has N members"
+_ALL_COMPLEXITY = "O(N) for N members in all"
+
+
+@command(
+    "SINTER",
+    arity=-2,
+    flags="readonly",
+    keys=(1, -1, 1),
+    access="RO access",
+    group="set",
+    since="1.0.0",
+    summary="List what several sets have in common",
+    complexity=_COMMON_COMPLEXITY,
+    tips=_ORDER,
+    syntax="key...",
+)
+def sinter(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _listed(db, _common(db, args[1:]))
+
+
+@command(
+    "SINTERSTORE",
+    arity=-3,
+    flags="write denyoom",
+    keys=(1, -1, 1),
+    group="set",
+    since="1.0.0",
+    key_specs=(KeySpec(1, 0, 1, ("RW", "update")), _SOURCES),
+    complexity=_COMMON_COMPLEXITY,
+    summary="Store what several sets have in common",
+    syntax="destination:key key#1...",
+)
+def sinterstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _store(db, args, _common, b"sinterstore")
+
+
+@command(
+    "SINTERCARD",
+    arity=-3,
+    flags="readonly movablekeys",
+    group="set",
+    since="7.0.0",
+    key_specs=(counted_keys(1, "RO access"),),
+    complexity=_COMMON_COMPLEXITY,
+    summary="Count what several sets have in common",
+    syntax="numkeys:integer key... [LIMIT limit:integer]",
+)
+def sintercard(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    count = at_least(1, args[1], "numkeys should be greater than 0")
+    if count > len(args) - 2:
+        raise errors.generic("Number of keys can't be greater than number of args")
+    limit = 0
+    for position in range(2 + count, len(args), 2):
+        if args[position].upper() != b"LIMIT" or position + 1 == len(args):
+            raise errors.syntax()
+        limit = at_least(0, args[position + 1], "LIMIT can't be negative")
+    return sum(1 for _ in islice(_common(db, args[2 : 2 + count]), limit or None))
+
+
+@command(
+    "SUNION",
+    arity=-2,
+    flags="readonly",
+    keys=(1, -1, 1),
+    access="RO access",
+    group="set",
+    since="1.0.0",
+    summary="List the members of several sets",
+    complexity=_ALL_COMPLEXITY,
+    tips=_ORDER,
+    syntax="key...",
+)
+def sunion(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _listed(db, _union(db, args[1:]))
+
+
+@command(
+    "SUNIONSTORE",
+    arity=-3,
+    flags="write denyoom",
+    keys=(1, -1, 1),
+    group="set",
+    since="1.0.0",
+    key_specs=_OVERWRITES,
+    summary="Store the members of several sets as one",
+    complexity=_ALL_COMPLEXITY,
+    syntax="destination:key key#1...",
+)
+def sunionstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _store(db, args, _union, b"sunionstore")
+
+
+@command(
+    "SDIFF",
+    arity=-2,
+    flags="readonly",
+    keys=(1, -1, 1),
+    access="RO access",
+    group="set",
+    since="1.0.0",
+    summary="List what the first of several sets has alone",
+    complexity=_ALL_COMPLEXITY,
+    tips=_ORDER,
+    syntax="key...",
+)
+def sdiff(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _listed(db, _difference(db, args[1:]))
+
+
+@command(
+    "SDIFFSTORE",
+    arity=-3,
+    flags="write denyoom",
+    keys=(1, -1, 1),
+    group="set",
+    since="1.0.0",
+    key_specs=_OVERWRITES,
+    summary="Store what the first of several sets has alone",
+    complexity=_ALL_COMPLEXITY,
+    syntax="destination:key key#1...",
+)
+def sdiffstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _store(db, args, _difference, b"sdiffstore")

@@ -1,0 +1,1 @@
+"""The command table and the helpers that command implementations share."""

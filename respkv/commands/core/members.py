@@ -1,0 +1,99 @@
+"""What hashes, sets and sorted sets have in common: HSCAN, SSCAN and ZSCAN; HRANDFIELD, SRANDMEMBER and ZRANDMEMBER."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from respkv import errors
+from respkv.commands.core.args import INT_MAX, integer, integer_between, scan_cursor
+from respkv.commands.core.context import Context
+from respkv.commands.core.glob import key_matcher
+from respkv.keyspace.collections.hashes import HashValue
+from respkv.keyspace.collections.sorted_sets import SortedSetValue
+from respkv.keyspace.collections.values import Mapping
+from respkv.keyspace.db import Db
+from respkv.reply import Pairs, Reply
+from respkv.reply_limit import Meter
+
+REPEATED_MAX: Final = 1 << 20
+"""A client may ask for so many random members, with repetitions."""
+_COUNT: Final = 10
+_WITHOUT: Final = {HashValue: b"NOVALUES", SortedSetValue: b"NOSCORES"}
+
+
+@dataclass(slots=True)
+class ScanOptions:
+    """What stands behind the cursor."""
+
+    count: int = _COUNT
+    pattern: bytes | None = None
+    type_name: str | None = None
+    with_values: bool = True
+
+
+def scan_options(args: list[bytes], start: int, *, of_keys: bool = False, without: bytes = b"") -> ScanOptions:
+    """Parses COUNT, MATCH and (for SCAN) TYPE from `args[start:]`. Raises RespError.
+
+    `without` is the option that omits the values, such as NOVALUES.
+    """
+    options = ScanOptions()
+    words = iter(args[start:])
+    for word in words:
+        option = word.upper()
+        if without and option == without:
+            options.with_values = False
+            continue
+        value = next(words, None)
+        if value is None:
+            raise errors.syntax()
+        if option == b"COUNT":
+            options.count = integer(value)
+            if options.count < 1:
+                raise errors.syntax()
+        elif option == b"MATCH":
+            options.pattern = value
+        elif option == b"TYPE" and of_keys:
+            options.type_name = value.decode("latin-1").lower()
+        else:
+            raise errors.syntax()
+    return options
+
+
+def scan_members(db: Db, kind: type[Mapping], args: list[bytes]) -> tuple[bytes, Sequence[tuple[Any, ...]]]:
+    """For HSCAN and the like: the next cursor, and some members, each with what belongs to it unless it is asked for
+    names alone."""
+    cursor = scan_cursor(args[2])
+    value = db.collection(kind, args[1])
+    if value is None:
+        return b"0", []
+    options = scan_options(args, 3, without=_WITHOUT.get(kind, b""))
+    following, found = value.listed_scan(cursor, options.count)
+    if options.pattern is not None:
+        matches = key_matcher(options.pattern)
+        found = [item for item in found if matches(item[0])]
+    return b"%d" % following, found if options.with_values else [item[:1] for item in found]
+
+
+def random_members(db: Db, kind: type[Mapping], args: list[bytes], ctx: Context, option: bytes = b"") -> Reply:
+    """HRANDFIELD and the like. `option`: the word for having what belongs to each member, too."""
+    if len(args) == 2:
+        value = db.collection(kind, args[1])
+        return None if value is None else value.pick(ctx.rng)
+    count = integer_between(args[2], -INT_MAX, INT_MAX)
+    with_values = len(args) == 4 and args[3].upper() == option
+    if len(args) > 3 and not with_values:
+        raise errors.syntax()
+    if with_values and abs(count) > INT_MAX // 2:
+        raise errors.out_of_range()
+    value = db.collection(kind, args[1])
+    if value is None or count == 0:
+        return []
+    if count < -REPEATED_MAX:
+        raise errors.out_of_range()
+    found = value.pick_several(count, ctx.rng) if count > 0 else value.pick_repeatedly(-count, ctx.rng)
+    if not with_values:
+        return found
+    values = map(value.get, found)
+    return Pairs(zip(found, Meter().collect(values) if kind is HashValue else values, strict=True))

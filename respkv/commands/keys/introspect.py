@@ -1,0 +1,178 @@
+"""What a key is made of: OBJECT and MEMORY USAGE.
+
+Encodings are those that Redis would choose: see `respkv.keyspace.strings` and `respkv.keyspace.collections.encodings`.
+Nothing is shared between keys, but clients know Redis's count of its shared small integers, so they get it. Idle times:
+see `respkv.keyspace.idle`.
+"""
+
+from __future__ import annotations
+
+from respkv import errors
+from respkv.commands.core.args import integer
+from respkv.commands.core.context import Context
+from respkv.commands.core.table import command, run_subcommand
+from respkv.keyspace.db import Db
+from respkv.keyspace.usage import Frequency
+from respkv.reply import Reply, RespError
+
+_EMBEDDED_BYTES_MAX = 44
+_SHARED_INTEGERS = 10_000  # Redis keeps 0 to 9999 once for all keys, with this count:
+_SHARED_COUNT = 2_147_483_647
+_SAMPLES = 5
+_NOT_LFU = (
+    "An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching between "
+    "policies at runtime LRU and LFU data will take some time to adjust."
+)
+
+_LFU = (
+    "An LFU maxmemory policy is selected, idle time not tracked. Please note that when switching between policies at "
+    "runtime LRU and LFU data will take some time to adjust."
+)
+
+
+def encoding(db: Db, key: bytes) -> str | None:
+    """How Redis would keep what the live key `key` has; None if it is absent."""
+    collection = db.any_collection(key)
+    if collection is not None:
+        return db.encodings.of(collection)
+    value = db.string(key)
+    return None if value is None else string_encoding(db, key, value)
+
+
+def string_encoding(db: Db, key: bytes, value: bytes) -> str:
+    """The same for the string `value`."""
+    if db.is_raw(key):
+        return "raw"
+    try:
+        integer(value)
+    except RespError:
+        return "embstr" if len(value) <= _EMBEDDED_BYTES_MAX else "raw"
+    return "int"
+
+
+@command(
+    "OBJECT",
+    arity=-2,
+    group="generic",
+    group_category=False,
+    since="2.2.3",
+    complexity="That of the subcommand",
+    summary="Look at how a value is kept",
+)
+def object_(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    reply: Reply = run_subcommand(db, args, ctx)
+    return reply
+
+
+@command(
+    "OBJECT|ENCODING",
+    arity=3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    access="RO",
+    group="generic",
+    since="2.2.3",
+    summary="Tell how Redis would encode a value",
+    tips="nondeterministic_output",
+    syntax="key",
+)
+def object_encoding(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    found = encoding(db, args[2])
+    return None if found is None else found.encode()
+
+
+@command(
+    "OBJECT|FREQ",
+    arity=3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    access="RO",
+    group="generic",
+    since="4.0.0",
+    summary="Tell how often a key is used, on a logarithmic scale",
+    tips="nondeterministic_output",
+    syntax="key",
+)
+def object_freq(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    if not db.exists(args[2]):
+        return None
+    if (count := db.frequency(args[2])) is not None:
+        return count
+    raise errors.generic(_NOT_LFU)
+
+
+@command(
+    "OBJECT|IDLETIME",
+    arity=3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    access="RO",
+    group="generic",
+    since="2.2.3",
+    summary="Tell for how many seconds a key was not used",
+    tips="nondeterministic_output",
+    syntax="key",
+)
+def object_idletime(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    if not db.exists(args[2]):
+        return None
+    if isinstance(db.usage, Frequency):
+        raise errors.generic(_LFU)
+    return db.idle_ms(args[2]) // 1000
+
+
+@command(
+    "OBJECT|REFCOUNT",
+    arity=3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    access="RO",
+    group="generic",
+    since="2.2.3",
+    summary="Tell how often Redis would share a value",
+    tips="nondeterministic_output",
+    syntax="key",
+)
+def object_refcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    if not db.exists(args[2]):
+        return None
+    if encoding(db, args[2]) != "int":
+        return 1
+    return _SHARED_COUNT if 0 <= int(db.string(args[2]) or 0) < _SHARED_INTEGERS else 1
+
+
+@command(
+    "MEMORY",
+    arity=-2,
+    group="server",
+    since="4.0.0",
+    complexity="That of the subcommand",
+    summary="Look at what takes memory",
+)
+def memory(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    reply: Reply = run_subcommand(db, args, ctx)
+    return reply
+
+
+@command(
+    "MEMORY|USAGE",
+    arity=-3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    access="RO",
+    group="server",
+    since="4.0.0",
+    summary="Tell how many bytes a key takes",
+    complexity="O(N) for N samples",
+    syntax="key [SAMPLES count:integer]",
+)
+def memory_usage(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    words, samples = iter(args[3:]), _SAMPLES
+    for word in words:
+        count = next(words, None)
+        if word.upper() != b"SAMPLES" or count is None:
+            raise errors.syntax()
+        samples = integer(count)
+        if samples < 0:
+            raise errors.syntax()
+    return db.memory_usage(args[2], samples) or None

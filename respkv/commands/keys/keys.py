@@ -1,0 +1,467 @@
+"""The commands about keys of any type: existence, deletion, expiry, and walks over the keyspace.
+
+Times are made absolute against `db.now_ms`, the stamp of the entry. SCAN's cursor is the next slot to visit (see
+`Keys.scan`). Also here is what the shard applies on its own: the removal of expired keys.
+"""
+
+from __future__ import annotations
+
+from respkv import errors
+from respkv.commands.core import fanout
+from respkv.commands.core.args import INT_MAX, scan_cursor, to_milliseconds
+from respkv.commands.core.context import Context
+from respkv.commands.core.glob import key_matcher
+from respkv.commands.core.members import scan_options
+from respkv.commands.core.table import command
+from respkv.keyspace.collections import timers
+from respkv.keyspace.db import NO_EXPIRY, Db
+from respkv.keyspace.events import EVICTED, GENERIC
+from respkv.keyspace.system import timed_key
+from respkv.keyspace.values import type_name
+from respkv.reply import OK, Reply, Simple
+
+
+def expire_keys(db: Db, keys: list[bytes]) -> int:
+    """Removes those of `keys` whose expiry has passed at `db.now_ms`; returns how many. Of a timer's hash it removes
+    fields.
+
+    A key that got another value or expiry since the leader proposed its removal stays.
+    """
+    count, fields_max = 0, timers.FIELDS_MAX
+    for key in keys:
+        hash_key = timed_key(key)
+        if hash_key is None:
+            count += db.remove_expired(key)
+        elif fields_max > 0:  # else it will ring again
+            fields_max -= timers.ring(db, hash_key, fields_max)
+    return count
+
+
+def evict_keys(db: Db, keys: list[bytes]) -> int:
+    """Removes `keys`, which the leader has chosen, whatever they hold by now; returns how many were there."""
+    gone = list(filter(db.delete, keys))
+    for key in gone:
+        db.notify(EVICTED, b"evicted", key)
+    return len(gone)
+
+
+# --- existence ---
+
+
+def _delete(db: Db, keys: list[bytes]) -> int:
+    gone = list(filter(db.delete, keys))
+    for key in gone:
+        db.notify(GENERIC, b"del", key)
+    return len(gone)
+
+
+@command(
+    "DEL",
+    arity=-2,
+    flags="write",
+    keys=(1, -1, 1),
+    access="RM delete",
+    group="generic",
+    since="1.0.0",
+    summary="Delete keys",
+    complexity="O(N) for N keys",
+    spread=fanout.COUNT_WRITE,
+    tips="request_policy:multi_shard response_policy:agg_sum",
+    syntax="key...",
+)
+def del_(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _delete(db, args[1:])
+
+
+@command(
+    "UNLINK",
+    arity=-2,
+    flags="write fast",
+    keys=(1, -1, 1),
+    access="RM delete",
+    group="generic",
+    since="4.0.0",
+    summary="Delete keys, as DEL does",
+    complexity="O(1) a key",
+    spread=fanout.COUNT_WRITE,
+    tips="request_policy:multi_shard response_policy:agg_sum",
+    syntax="key...",
+)
+def unlink(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _delete(db, args[1:])
+
+
+@command(
+    "EXISTS",
+    arity=-2,
+    flags="readonly fast",
+    keys=(1, -1, 1),
+    access="RO",
+    group="generic",
+    since="1.0.0",
+    summary="Count how many of the keys exist",
+    complexity="O(N) for N keys",
+    spread=fanout.COUNT_READ,
+    tips="request_policy:multi_shard response_policy:agg_sum",
+    syntax="key...",
+    history=("3.0.3 Takes several keys",),
+)
+def exists(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return sum(map(db.exists, args[1:]))
+
+
+@command(
+    "TOUCH",
+    arity=-2,
+    flags="readonly fast",
+    keys=(1, -1, 1),
+    access="RO",
+    group="generic",
+    since="3.2.1",
+    summary="Mark keys as used, and count those that exist",
+    complexity="O(N) for N keys",
+    spread=fanout.COUNT_READ,
+    tips="request_policy:multi_shard response_policy:agg_sum",
+    syntax="key...",
+)
+def touch(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    found = list(filter(db.exists, args[1:]))
+    for key in found:
+        db.set_idle(key, 0)
+    return len(found)
+
+
+@command(
+    "TYPE",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO",
+    group="generic",
+    since="1.0.0",
+    summary="Tell the type of a value",
+    syntax="key",
+)
+def type_(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    found = db.type_of(args[1])
+    return Simple(type_name(found).encode() if found else b"none")
+
+
+# --- expiry ---
+
+_CONDITION = "[condition: NX | XX | GT | LT]@7.0.0"
+_CONDITION_HISTORY = ("7.0.0 Takes `NX`, `XX`, `GT` and `LT`",)
+
+
+def _expire(db: Db, args: list[bytes], name: str, unit_ms: int, base_ms: int) -> int:
+    conditions = _expire_conditions(args[3:]) if len(args) > 3 else ()
+    at_ms = to_milliseconds(name, args[2], unit_ms)
+    if at_ms > INT_MAX - base_ms:
+        raise errors.invalid_expire(name)
+    at_ms += base_ms
+    key = args[1]
+    if conditions:
+        if not db.exists(key):
+            return 0
+        current_ms = db.expire_at_ms(key)
+        has_expiry = current_ms != NO_EXPIRY
+        if (
+            (b"NX" in conditions and has_expiry)
+            or (b"XX" in conditions and not has_expiry)
+            or (b"GT" in conditions and (not has_expiry or at_ms <= current_ms))
+            or (b"LT" in conditions and has_expiry and at_ms >= current_ms)
+        ):
+            return 0
+    expires = at_ms > db.now_ms
+    if not (db.set_expiry(key, at_ms) if expires else db.delete(key)):
+        return 0
+    db.notify(GENERIC, b"expire" if expires else b"del", key)
+    return 1
+
+
+def _expire_conditions(options: list[bytes]) -> set[bytes]:
+    found = {option.upper() for option in options}
+    if not found <= {b"NX", b"XX", b"GT", b"LT"}:
+        raise errors.unsupported_option(next(o for o in options if o.upper() not in (b"NX", b"XX", b"GT", b"LT")))
+    if b"NX" in found and len(found) > 1:
+        raise errors.expire_nx_with_others()
+    if b"GT" in found and b"LT" in found:
+        raise errors.expire_gt_with_lt()
+    return found
+
+
+@command(
+    "EXPIRE",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="generic",
+    since="1.0.0",
+    summary="Let a key expire after some seconds",
+    syntax="key seconds:integer " + _CONDITION,
+    history=_CONDITION_HISTORY,
+)
+def expire(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _expire(db, args, "expire", 1000, db.now_ms)
+
+
+@command(
+    "PEXPIRE",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="generic",
+    since="2.6.0",
+    summary="Let a key expire after some milliseconds",
+    syntax="key milliseconds:integer " + _CONDITION,
+    history=_CONDITION_HISTORY,
+)
+def pexpire(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _expire(db, args, "pexpire", 1, db.now_ms)
+
+
+@command(
+    "EXPIREAT",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="generic",
+    since="1.2.0",
+    summary="Let a key expire at a Unix time in seconds",
+    syntax="key unix-time-seconds:unix-time " + _CONDITION,
+    history=_CONDITION_HISTORY,
+)
+def expireat(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _expire(db, args, "expireat", 1000, db.ahead_ms)
+
+
+@command(
+    "PEXPIREAT",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="generic",
+    since="2.6.0",
+    summary="Let a key expire at a Unix time in milliseconds",
+    syntax="key unix-time-milliseconds:unix-time " + _CONDITION,
+    history=_CONDITION_HISTORY,
+)
+def pexpireat(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _expire(db, args, "pexpireat", 1, db.ahead_ms)
+
+
+@command(
+    "PERSIST",
+    arity=2,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="generic",
+    since="2.2.0",
+    summary="Let a key never expire",
+    syntax="key",
+)
+def persist(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    if db.expire_at_ms(args[1]) == NO_EXPIRY:
+        return 0
+    db.set_expiry(args[1], NO_EXPIRY)
+    db.notify(GENERIC, b"persist", args[1])
+    return 1
+
+
+def _time(db: Db, key: bytes, base_ms: int, unit_ms: int) -> int:
+    """The expiry counted from `base_ms`, rounded to the unit; -1 without expiry, -2 without key."""
+    at_ms = db.expire_at_ms(key)
+    if at_ms == NO_EXPIRY:
+        return -1 if db.exists(key) else -2
+    return (at_ms - base_ms + unit_ms // 2) // unit_ms
+
+
+@command(
+    "TTL",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="generic",
+    since="1.0.0",
+    summary="Tell in how many seconds a key expires",
+    tips="nondeterministic_output",
+    syntax="key",
+    history=("2.8.0 Answers -2 for an absent key",),
+)
+def ttl(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _time(db, args[1], db.now_ms, 1000)
+
+
+@command(
+    "PTTL",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="generic",
+    since="2.6.0",
+    summary="Tell in how many milliseconds a key expires",
+    tips="nondeterministic_output",
+    syntax="key",
+    history=("2.8.0 Answers -2 for an absent key",),
+)
+def pttl(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _time(db, args[1], db.now_ms, 1)
+
+
+@command(
+    "EXPIRETIME",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="generic",
+    since="7.0.0",
+    summary="Tell the Unix time in seconds at which a key expires",
+    syntax="key",
+)
+def expiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _time(db, args[1], db.ahead_ms, 1000)
+
+
+@command(
+    "PEXPIRETIME",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="generic",
+    since="7.0.0",
+    summary="Tell the Unix time in milliseconds at which a key expires",
+    syntax="key",
+)
+def pexpiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _time(db, args[1], db.ahead_ms, 1)
+
+
+# --- the whole keyspace ---
+
+
+@command(
+    "RANDOMKEY",
+    arity=1,
+    flags="readonly",
+    group="generic",
+    since="1.0.0",
+    summary="Pick a key at random",
+    spread=fanout.RANDOMKEY,
+    tips="request_policy:all_shards nondeterministic_output",
+)
+def randomkey(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return db.keys.random(ctx.rng)
+
+
+@command(
+    "KEYS",
+    arity=2,
+    flags="readonly",
+    group="generic",
+    since="1.0.0",
+    categories="dangerous",
+    summary="List the keys that match a pattern",
+    spread=fanout.KEYS,
+    complexity="O(N) for N keys in all",
+    tips="request_policy:all_shards nondeterministic_output_order",
+    syntax="pattern",
+)
+def keys(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return list(filter(key_matcher(args[1]), db.keys))
+
+
+@command(
+    "SCAN",
+    arity=-2,
+    flags="readonly",
+    group="generic",
+    since="2.8.0",
+    summary="Walk through the keys, some at a time",
+    spread=fanout.SCAN,
+    complexity="O(1) for a call, O(N) to walk through N keys",
+    tips="nondeterministic_output request_policy:special",
+    syntax="cursor:integer [MATCH pattern] [COUNT count:integer] [TYPE type@6.0.0]",
+    history=("6.0.0 Takes `TYPE`",),
+)
+def scan(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    cursor = scan_cursor(args[1])
+    options = scan_options(args, 2, of_keys=True)
+    next_cursor, found = db.keys.scan(cursor, options.count)
+    if options.pattern is not None:
+        found = list(filter(key_matcher(options.pattern), found))
+    if options.type_name is not None:
+        found = [key for key in found if (kind := db.type_of(key)) and type_name(kind) == options.type_name]
+    return [b"%d" % next_cursor, found]
+
+
+@command(
+    "DBSIZE",
+    arity=1,
+    flags="readonly fast",
+    group="server",
+    since="1.0.0",
+    categories="keyspace",
+    summary="Count the keys",
+    spread=fanout.DBSIZE,
+    tips="request_policy:all_shards response_policy:agg_sum",
+)
+def dbsize(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return len(db.keys)
+
+
+_FLUSH_SYNTAX = "[async: ASYNC@4.0.0 | SYNC@6.2.0]"
+_FLUSH_HISTORY = ("4.0.0 Takes `ASYNC`", "6.2.0 Takes `SYNC`")
+
+
+def _check_flush(args: list[bytes]) -> None:
+    if len(args) > 2 or (len(args) == 2 and args[1].upper() not in (b"ASYNC", b"SYNC")):
+        raise errors.syntax()
+
+
+@command(
+    "FLUSHALL",
+    arity=-1,
+    flags="write",
+    group="server",
+    since="1.0.0",
+    categories="keyspace dangerous",
+    summary="Delete all keys of all databases",
+    spread=fanout.FLUSH,
+    complexity="O(N) for N keys",
+    tips="request_policy:all_shards response_policy:all_succeeded",
+    syntax=_FLUSH_SYNTAX,
+    history=_FLUSH_HISTORY,
+)
+def flushall(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    _check_flush(args)
+    db.flush_all()
+    return OK
+
+
+@command(
+    "FLUSHDB",
+    arity=-1,
+    flags="write",
+    group="server",
+    since="1.0.0",
+    categories="keyspace dangerous",
+    summary="Delete all keys of the database",
+    spread=fanout.FLUSH,
+    complexity="O(N) for N keys",
+    tips="request_policy:all_shards response_policy:all_succeeded",
+    syntax=_FLUSH_SYNTAX,
+    history=_FLUSH_HISTORY,
+)
+def flushdb(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    _check_flush(args)
+    db.flush()
+    return OK

@@ -1,0 +1,231 @@
+"""Pending entries that change hands: XCLAIM, XAUTOCLAIM and XNACK."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import islice
+from typing import Final, NamedTuple
+
+from respkv import errors
+from respkv.commands.core.args import INT_MAX, at_least, integer, integer_else
+from respkv.commands.core.context import Context
+from respkv.commands.core.table import command
+from respkv.commands.streams.stream_groups import find_group, now_ms_of, see
+from respkv.commands.streams.stream_ids import parse_id, parse_start, shown
+from respkv.commands.streams.streams import entry_reply
+from respkv.errors import quoted
+from respkv.keyspace.collections.rows import ID_MIN
+from respkv.keyspace.collections.streams import Pending
+from respkv.keyspace.db import Db
+from respkv.reply import Reply, RespError
+from respkv.reply_limit import Meter
+
+_ATTEMPTS: Final = 10  # so many pending entries are looked at by XAUTOCLAIM for each that it may claim
+_CLAIMED: Final = 100
+
+
+class _Claim(NamedTuple):
+    """The options of XCLAIM. `delivered_ms` and `deliveries` None: now, and one more."""
+
+    ids: list[bytes]
+    delivered_ms: int | None = None
+    deliveries: int | None = None
+    force: bool = False
+    only_ids: bool = False
+    last_id: bytes = ID_MIN
+
+    @classmethod
+    def parse(cls, words: Sequence[bytes], now_ms: int) -> _Claim:
+        """Raises RespError."""
+        found = cls([])
+        at = 0
+        while at < len(words):
+            try:
+                found.ids.append(parse_id(words[at]))
+            except RespError:
+                break
+            at += 1
+        while at < len(words):
+            name = words[at].upper()
+            if name == b"FORCE":
+                found = found._replace(force=True)
+            elif name == b"JUSTID":
+                found = found._replace(only_ids=True)
+            elif name in (b"IDLE", b"TIME", b"RETRYCOUNT", b"LASTID") and at + 1 < len(words):
+                at += 1
+                found = found._with(name.decode(), words[at], now_ms)
+            else:
+                raise errors.generic(f"Unrecognized XCLAIM option '{quoted(words[at])}'")
+            at += 1
+        return found
+
+    def _with(self, name: str, text: bytes, now_ms: int) -> _Claim:
+        if name == "LASTID":
+            return self._replace(last_id=parse_id(text))
+        number = integer_else(text, f"Invalid {name} option argument for XCLAIM")
+        if name == "RETRYCOUNT":
+            return self._replace(deliveries=number if number >= 0 else None)
+        at_ms = now_ms - number if name == "IDLE" else number
+        return self._replace(delivered_ms=at_ms if 0 <= at_ms <= now_ms else None)
+
+
+@command(
+    "XCLAIM",
+    arity=-6,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="stream",
+    since="5.0.0",
+    summary="Give pending entries to another consumer",
+    tips="nondeterministic_output",
+    complexity="O(log N) for N pending entries",
+    syntax="key group consumer min-idle-time id... [IDLE ms:integer] [TIME unix-time-milliseconds:unix-time] "
+    "[RETRYCOUNT count:integer] [force=FORCE] [justid=JUSTID] [LASTID id]",
+)
+def xclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    stream, group = find_group(db, args[1], args[2])
+    idle_ms = integer_else(args[4], "Invalid min-idle-time argument for XCLAIM")
+    now_ms = now_ms_of(db)
+    claim = _Claim.parse(args[5:], now_ms)
+    if claim.last_id > group.last_id:
+        group = group._replace(last_id=claim.last_id)
+        stream.set_group(group)
+    found: list[Reply] = []
+    meter = Meter()
+    for entry_id in claim.ids:
+        entry, pending = stream.entry(entry_id), stream.pending_entry(group, entry_id)
+        if entry is None:
+            stream.acknowledge(group, entry_id)
+            continue
+        if pending is None:
+            if not claim.force:
+                continue
+            pending = Pending(entry_id, args[3], 0, 1)  # it counts as delivered already, and this comes on top
+        elif idle_ms > 0 and now_ms - pending.delivered_ms < idle_ms:
+            continue
+        see(db, stream, group, args[3], args[1], active=True)
+        deliveries = pending.deliveries + (not claim.only_ids) if claim.deliveries is None else claim.deliveries
+        delivered_ms = now_ms if claim.delivered_ms is None else claim.delivered_ms
+        stream.set_pending(group, Pending(entry_id, args[3], delivered_ms, deliveries))
+        found.append(shown(entry_id) if claim.only_ids else meter.add(entry_reply(entry)))
+    return found
+
+
+@command(
+    "XAUTOCLAIM",
+    arity=-6,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="stream",
+    since="6.2.0",
+    summary="Give another consumer entries that have been pending for long",
+    tips="nondeterministic_output",
+    complexity="O(1) if COUNT is small",
+    syntax="key group consumer min-idle-time start [COUNT count:integer] [justid=JUSTID]",
+    history=("7.0.0 Tells which pending entries are deleted",),
+)
+def xautoclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    idle_ms = integer_else(args[4], "Invalid min-idle-time argument for XAUTOCLAIM")
+    start, count, only_ids = parse_start(args[5]), _CLAIMED, False
+    words = iter(args[6:])
+    for word in words:
+        number = None
+        if word.upper() == b"JUSTID":
+            only_ids = True
+        elif word.upper() == b"COUNT" and (number := next(words, None)) is not None:
+            count = integer_else(number, "COUNT must be > 0")
+            if not 0 < count < 1 << 59:
+                raise errors.generic("COUNT must be > 0")
+        else:
+            raise errors.syntax()
+    stream, group = find_group(db, args[1], args[2])
+    now_ms = now_ms_of(db)
+    claimed: list[Reply] = []
+    deleted: list[Reply] = []
+    looked_at = list(islice(stream.pending(group, start), count * _ATTEMPTS + 1))
+    following, meter = b"0-0", Meter()
+    for place, pending in enumerate(looked_at):
+        if place == count * _ATTEMPTS or len(claimed) + len(deleted) == count:
+            following = shown(pending.id)
+            break
+        entry = stream.entry(pending.id)
+        if entry is None:
+            stream.acknowledge(group, pending.id)
+            deleted.append(shown(pending.id))
+        elif idle_ms <= 0 or now_ms - pending.delivered_ms >= idle_ms:
+            see(db, stream, group, args[3], args[1], active=True)
+            deliveries = pending.deliveries + (not only_ids)
+            stream.set_pending(group, Pending(pending.id, args[3], now_ms, deliveries))
+            claimed.append(shown(pending.id) if only_ids else meter.add(entry_reply(entry)))
+    return [following, claimed, deleted]
+
+
+# --- XNACK ---
+
+
+class _Release(NamedTuple):
+    """The arguments of XNACK behind its mode."""
+
+    ids: list[bytes]
+    deliveries: int | None
+    force: bool
+
+
+def _release_of(words: Sequence[bytes]) -> _Release:
+    """Raises RespError."""
+    ids: Sequence[bytes] = ()
+    deliveries, force, at = None, False, 0
+    while at < len(words):
+        name, left = words[at].upper(), len(words) - at - 1
+        if name == b"IDS" and left:
+            count = at_least(1, words[at + 1], "numids must be a positive integer")
+            ids = words[at + 2 : at + 2 + count]
+            if len(ids) < count:
+                raise errors.generic("number of IDs doesn't match numids")
+            at += 2 + count
+        elif name == b"RETRYCOUNT" and left:
+            deliveries = integer(words[at + 1])
+            if deliveries < 0:
+                raise errors.generic("Invalid RETRYCOUNT value, must be >= 0")
+            at += 2
+        elif name == b"FORCE":
+            force = True
+            at += 1
+        else:
+            raise errors.generic(f"Unrecognized XNACK option '{quoted(words[at])}'")
+    return _Release(list(map(parse_id, ids)), deliveries, force)
+
+
+@command(
+    "XNACK",
+    arity=-7,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="stream",
+    since="8.8.0",
+    summary="Give pending entries back, for whoever claims them next",
+    complexity="O(1) an entry",
+    syntax="key group (mode: SILENT | FAIL | FATAL) IDS (ids: numids:integer id...) [RETRYCOUNT count:integer] "
+    "[force=FORCE]",
+)
+def xnack(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    """SILENT: as if they had not been delivered; FAIL: that counts; FATAL: as often as can be."""
+    stream, group = find_group(db, args[1], args[2])
+    mode = args[3].upper()
+    if mode not in (b"SILENT", b"FAIL", b"FATAL"):
+        raise errors.generic("mode must be SILENT, FAIL, or FATAL")
+    release, released = _release_of(args[4:]), 0
+    for entry_id in release.ids:
+        pending = stream.pending_entry(group, entry_id)
+        if pending is None:
+            if not release.force or stream.entry(entry_id) is None:
+                continue
+            pending = Pending(entry_id, b"", 0, 0)
+        deliveries = {b"SILENT": max(0, pending.deliveries - 1), b"FATAL": INT_MAX}.get(mode, pending.deliveries)
+        deliveries = deliveries if release.deliveries is None else release.deliveries
+        stream.set_pending(group, Pending(entry_id, b"", 0, deliveries))
+        released += 1
+    return released

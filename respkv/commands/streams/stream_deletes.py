@@ -1,0 +1,136 @@
+"""Entries that are removed one by one, with or without what groups know of them: XDEL, XDELEX and XACKDEL."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from respkv import errors
+from respkv.commands.core.args import at_least
+from respkv.commands.core.context import Context
+from respkv.commands.core.table import command
+from respkv.commands.streams.stream_ids import parse_id
+from respkv.keyspace.collections.streams import StreamValue
+from respkv.keyspace.db import Db
+from respkv.keyspace.events import STREAM
+from respkv.reply import Reply
+
+REFERENCES: Final = frozenset((b"KEEPREF", b"DELREF", b"ACKED"))
+"""What becomes of entries that groups have pending: they stay pending; they no longer are; or nothing is removed that a
+group has not read and acknowledged."""
+REFERENCES_SYNTAX: Final = "[condition: KEEPREF | DELREF | ACKED]@8.2.0"
+
+
+@command(
+    "XDEL",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="stream",
+    since="5.0.0",
+    summary="Remove entries of a stream",
+    complexity="O(1) an entry",
+    syntax="key id...",
+)
+def xdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    stream = db.collection(StreamValue, args[1])
+    if stream is None:
+        return 0
+    removed = sum([stream.delete(entry_id) for entry_id in list(map(parse_id, args[2:]))])
+    if removed:
+        db.notify(STREAM, b"xdel", args[1])
+    return removed
+
+
+def _ids_of(args: Sequence[bytes], at: int) -> tuple[bytes, Sequence[bytes]]:
+    """Of XDELEX and XACKDEL: one of `REFERENCES`, and the ids. Raises RespError."""
+    references, ids = b"", args[:0]
+    while at < len(args):
+        name, left = args[at].upper(), len(args) - at - 1
+        if name in REFERENCES and not references:
+            references = name
+            at += 1
+        elif name == b"IDS" and left:
+            count = at_least(1, args[at + 1], "Number of IDs must be a positive integer")
+            ids = args[at + 2 : at + 2 + count]
+            if len(ids) < count:
+                raise errors.generic("The `numids` parameter must match the number of arguments")
+            at += 2 + count
+        else:
+            raise errors.syntax()
+    if not ids:
+        raise errors.syntax()
+    return references, ids
+
+
+_KEPT: Final = 2
+_REMOVED: Final = 1
+_ABSENT: Final = -1
+
+
+@command(
+    "XDELEX",
+    arity=-5,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="stream",
+    since="8.2.0",
+    summary="Remove entries of a stream, and what groups know of them",
+    complexity="O(1) an entry",
+    syntax=f"key {REFERENCES_SYNTAX} IDS (ids: numids:integer id...)",
+)
+def xdelex(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    """Of each entry: 1 if it was removed, -1 if there was none, 2 if a group is not done with it."""
+    references, ids = _ids_of(args, 2)
+    stream = db.collection(StreamValue, args[1])
+    if stream is None:
+        return [_ABSENT] * len(ids)
+    found: list[Reply] = []
+    for entry_id in list(map(parse_id, ids)):
+        if references == b"ACKED" and not stream.is_done(entry_id):
+            found.append(_KEPT)
+            continue
+        if references == b"DELREF":
+            stream.forget(entry_id)
+        found.append(_REMOVED if stream.delete(entry_id) else _ABSENT)
+    if _REMOVED in found:
+        db.notify(STREAM, b"xdel", args[1])
+    return found
+
+
+@command(
+    "XACKDEL",
+    arity=-6,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update delete",
+    group="stream",
+    since="8.2.0",
+    summary="Tell that a consumer is done with entries, and remove them",
+    complexity="O(1) an entry",
+    syntax=f"key group {REFERENCES_SYNTAX} IDS (ids: numids:integer id...)",
+)
+def xackdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    """Of each entry: 1 if it was pending and is removed, -1 if it was not pending, 2 if another group is not done with
+    it."""
+    references, ids = _ids_of(args, 3)
+    stream = db.collection(StreamValue, args[1])
+    group = None if stream is None else stream.group(args[2])
+    if stream is None or group is None:
+        return [_ABSENT] * len(ids)
+    found: list[Reply] = []
+    for entry_id in list(map(parse_id, ids)):
+        if not stream.acknowledge(group, entry_id):
+            found.append(_ABSENT)
+        elif references == b"ACKED" and not stream.is_done(entry_id):
+            found.append(_KEPT)
+        else:
+            if references == b"DELREF":
+                stream.forget(entry_id)
+            stream.delete(entry_id)
+            found.append(_REMOVED)
+    if _REMOVED in found:
+        db.notify(STREAM, b"xdel", args[1])
+    return found

@@ -1,0 +1,436 @@
+"""Groups of consumers that share the entries of a stream."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from itertools import islice
+from typing import Final
+
+from respkv import errors
+from respkv.commands.core.args import INT_MAX, integer
+from respkv.commands.core.context import Context
+from respkv.commands.core.table import KeySpec, command, run_subcommand
+from respkv.commands.streams.stream_ids import after, parse_bound, parse_end, parse_id, parse_start, shown
+from respkv.commands.streams.streams import Reading, entry_reply, first_id, metered, read_reply, reading_of
+from respkv.errors import quoted
+from respkv.keyspace.collections.rows import ID_MIN
+from respkv.keyspace.collections.streams import ID_MAX, Consumer, Entry, Group, Pending, StreamValue
+from respkv.keyspace.db import Db
+from respkv.keyspace.events import STREAM
+from respkv.keyspace.system import client_key
+from respkv.reply import NULL_ARRAY, OK, Reply, RespError
+from respkv.reply_limit import Meter
+
+_CREATE_WORDS_MAX: Final = 8
+
+
+def now_ms_of(db: Db) -> int:
+    return db.now_ms - db.ahead_ms
+
+
+def _no_group(key: bytes, group: bytes, suffix: str = "") -> RespError:
+    """`key`: as clients call it, or as it is stored."""
+    shown_key = quoted(client_key(key)[1])
+    return RespError(f"NOGROUP No such key '{shown_key}' or consumer group '{quoted(group)}'{suffix}")
+
+
+def find_group(db: Db, key: bytes, name: bytes, suffix: str = "") -> tuple[StreamValue, Group]:
+    """Raises RespError."""
+    stream = db.collection(StreamValue, key)
+    group = None if stream is None else stream.group(name)
+    if stream is None or group is None:
+        raise _no_group(key, name, suffix)
+    return stream, group
+
+
+# --- what a group has read ---
+
+
+def has_gaps(stream: StreamValue, start: bytes) -> bool:
+    """Whether an entry from id `start` on may have been deleted."""
+    deleted = stream.max_deleted_id
+    return len(stream) > 0 and deleted != ID_MIN and start <= deleted
+
+
+def entries_up_to(stream: StreamValue, entry_id: bytes) -> int | None:
+    """How many entries that were ever added have an id up to this one; None if that cannot be known."""
+    added, length = stream.entries_added, len(stream)
+    if not added or (not length and entry_id <= stream.last_id):
+        return added
+    if ID_MIN != entry_id < stream.max_deleted_id:
+        return None
+    if entry_id == stream.last_id:
+        return added
+    first = first_id(stream)
+    if entry_id > stream.last_id or entry_id > first or ID_MIN != stream.max_deleted_id >= first:
+        return None
+    return added - length + (entry_id == first)
+
+
+def lag(stream: StreamValue, group: Group) -> int | None:
+    """How many entries the group has still to read; None if that cannot be known."""
+    if not stream.entries_added or not len(stream):
+        return 0
+    if max(group.last_id, stream.max_deleted_id) < first_id(stream):  # all that it has read was trimmed
+        return len(stream)
+    read = group.entries_read
+    if read is None or has_gaps(stream, group.last_id):
+        read = entries_up_to(stream, group.last_id)
+    return None if read is None else stream.entries_added - read
+
+
+def _having_read(stream: StreamValue, group: Group, entry_id: bytes, first: bytes) -> Group:
+    """The group after this entry, the next one, was delivered to it. `first` is the id of the stream's first entry."""
+    if group.entries_read is not None and group.last_id >= first and not has_gaps(stream, group.last_id):
+        read: int | None = min(group.entries_read + 1, INT_MAX)
+    else:
+        read = entries_up_to(stream, entry_id)
+    return group._replace(last_id=entry_id, entries_read=read)
+
+
+def see(
+    db: Db, stream: StreamValue, group: Group, name: bytes, key: bytes, *, refresh: bool = True, active: bool = False
+) -> bool:
+    """Makes the consumer if it is new (whether it was), and notes that it is there, or that it was given entries."""
+    now_ms, known = now_ms_of(db), stream.consumer(group, name)
+    active_ms = now_ms if active else 0 if known is None else known.active_ms
+    if known is None or (refresh and known != (name, now_ms, active_ms)):
+        stream.set_consumer(group, Consumer(name, now_ms, active_ms))
+    if known is None:
+        db.notify(STREAM, b"xgroup-createconsumer", key)
+    return known is None
+
+
+@command(
+    "XREADGROUP",
+    arity=-7,
+    flags="write blocking movablekeys",
+    group="stream",
+    since="5.0.0",
+    key_specs=(KeySpec(4, -1, 1, ("RO", "access"), keyword="STREAMS"),),
+    summary="Read entries of streams that no consumer of the group was given yet, or wait for one",
+    complexity="O(M) for M entries returned",
+    syntax="GROUP (group_consumer: group consumer) [COUNT count:integer] [BLOCK milliseconds:integer] "
+    "[CLAIM min-idle-time:integer@8.4.0] [noack=NOACK] STREAMS (streams: key... id...)",
+)
+def xreadgroup(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    reading = reading_of(args)
+    name = reading.group or b""
+    starts: list[bytes | None] = []
+    for key, text in zip(reading.keys, reading.ids, strict=True):
+        find_group(db, key, name, " in XREADGROUP with GROUP option")
+        if text in (b"$", b"+"):
+            sign = text.decode()
+            raise errors.generic(
+                f"The {sign} ID is meaningless in the context of XREADGROUP: you want to read the history of this "
+                f"consumer by specifying a proper ID, or use the > ID to get new messages. The {sign} ID would just "
+                "return an empty result set."
+            )
+        start = ID_MAX if text == b">" else parse_id(text)
+        starts.append(None if start == ID_MAX else start)
+    found: list[tuple[bytes, list[Reply]]] = []
+    meter = Meter()
+    for key, last in zip(reading.keys, starts, strict=True):
+        db.suspender.check()
+        stream, group = find_group(db, key, name)
+        if last is not None:
+            see(db, stream, group, reading.consumer, key)
+            found.append((key, _history(db, stream, group, reading, after(last), meter)))
+            continue
+        first, limit = after(group.last_id), reading.limit or None
+        claimed = [] if reading.claim_ms is None else _idle(db, stream, group, reading.claim_ms, limit, meter)
+        entries = [] if first is None else stream.entries(first)
+        given = list(metered(islice(entries, limit and limit - len(claimed)), meter))
+        if not claimed and not given:
+            continue
+        see(db, stream, group, reading.consumer, key, active=True)
+        replies: list[Reply] = [_claim(db, stream, group, reading.consumer, *each) for each in claimed]
+        _give(db, stream, group, reading.consumer, given, acknowledged=reading.acknowledges)
+        never: tuple[int, ...] = () if reading.claim_ms is None else (0, 0)
+        found.append((key, replies + [[*entry_reply(entry), *never] for entry in given]))
+    return read_reply(found)
+
+
+def _idle(
+    db: Db, stream: StreamValue, group: Group, idle_ms: int, limit: int | None, meter: Meter
+) -> list[tuple[Entry, Pending]]:
+    """Pending entries that were delivered so long ago, the longest first, as far as they are still there."""
+    latest_ms = now_ms_of(db) - idle_ms
+    due = sorted((each for each in stream.pending(group) if each.delivered_ms <= latest_ms), key=_delivered)
+    entries = ((stream.entry(each.id), each) for each in due)
+    present = ((entry, pending) for entry, pending in entries if entry is not None)
+    found = []
+    for entry, pending in islice(present, limit):
+        meter.add(entry_reply(entry))
+        found.append((entry, pending))
+    return found
+
+
+def _delivered(pending: Pending) -> int:
+    return pending.delivered_ms
+
+
+def _claim(db: Db, stream: StreamValue, group: Group, consumer: bytes, entry: Entry, pending: Pending) -> Reply:
+    """Gives it to this consumer; tells for how long it was idle, and how often it was delivered."""
+    now_ms = now_ms_of(db)
+    stream.set_pending(group, Pending(entry.id, consumer, now_ms, pending.deliveries + 1))
+    return [*entry_reply(entry), max(0, now_ms - pending.delivered_ms), pending.deliveries]
+
+
+def _give(
+    db: Db, stream: StreamValue, group: Group, consumer: bytes, entries: list[Entry], *, acknowledged: bool
+) -> None:
+    first = first_id(stream)
+    for entry in entries:
+        group = _having_read(stream, group, entry.id, first)
+        if not acknowledged:
+            stream.set_pending(group, Pending(entry.id, consumer, now_ms_of(db), 1))
+    stream.set_group(group)
+
+
+def _history(
+    db: Db, stream: StreamValue, group: Group, reading: Reading, start: bytes | None, meter: Meter
+) -> list[Reply]:
+    """Entries that the consumer was given and has not acknowledged; null in the place of deleted ones."""
+    if start is None:
+        return []
+    consumer, limit = reading.consumer, reading.limit
+    own = (each for each in stream.pending(group, start) if each.owner == consumer)
+    replies: list[Reply] = []
+    for pending in list(islice(own, limit) if limit else own):
+        entry = stream.entry(pending.id)
+        if entry is None:
+            replies.append(meter.add([shown(pending.id), NULL_ARRAY]))
+        else:
+            stream.set_pending(group, Pending(entry.id, consumer, now_ms_of(db), pending.deliveries + 1))
+            replies.append(meter.add(entry_reply(entry)))
+    return replies
+
+
+@command(
+    "XACK",
+    arity=-4,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="stream",
+    since="5.0.0",
+    summary="Tell that a consumer is done with entries",
+    complexity="O(1) an entry",
+    syntax="key group id...",
+)
+def xack(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    stream = db.collection(StreamValue, args[1])
+    group = None if stream is None else stream.group(args[2])
+    if stream is None or group is None:
+        return 0
+    return sum([stream.acknowledge(group, entry_id) for entry_id in list(map(parse_id, args[3:]))])
+
+
+# --- what is pending ---
+
+
+@command(
+    "XPENDING",
+    arity=-3,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="stream",
+    since="5.0.0",
+    summary="Tell which entries consumers were given and are not done with",
+    tips="nondeterministic_output",
+    complexity="O(N) for N pending entries",
+    syntax="key group [filters: [IDLE min-idle-time:integer@6.2.0] start end count:integer [consumer]]",
+    history=("6.2.0 Takes `IDLE`, and ids behind `(`, which are left out",),
+)
+def xpending(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    if len(args) != 3 and not 6 <= len(args) <= 9:
+        raise errors.syntax()
+    rest, idle_ms = args[3:], 0
+    if rest and rest[0].upper() == b"IDLE":
+        idle_ms, rest = integer(rest[1]), rest[2:]
+        if len(rest) < 3:
+            raise errors.syntax()
+    if not rest:
+        return _pending_summary(*find_group(db, args[1], args[2]))
+    count, start, end = max(0, integer(rest[2])), parse_start(rest[0]), parse_end(rest[1])
+    stream, group = find_group(db, args[1], args[2])
+    now_ms, wanted = now_ms_of(db), rest[3] if len(rest) > 3 else None
+    found = (
+        [shown(each.id), each.consumer, -1 if each.is_free else max(0, now_ms - each.delivered_ms), each.deliveries]
+        for each in stream.pending(group, start, end)
+        if wanted in {None, each.owner} and now_ms - each.delivered_ms >= idle_ms
+    )
+    return list(islice(found, count))
+
+
+def _pending_summary(stream: StreamValue, group: Group) -> Reply:
+    pending = list(stream.pending(group))
+    if not pending:
+        return [0, None, None, NULL_ARRAY]
+    counts = Counter(each.consumer for each in pending if not each.is_free)
+    consumers: list[Reply] = [[name, b"%d" % counts[name]] for name in sorted(counts)]
+    return [len(pending), shown(pending[0].id), shown(pending[-1].id), consumers]
+
+
+# --- XGROUP ---
+
+
+@command(
+    "XGROUP",
+    arity=-2,
+    group="stream",
+    group_category=False,
+    since="5.0.0",
+    summary="Make groups of consumers, and change them",
+    complexity="That of the subcommand",
+)
+def xgroup(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    reply: Reply = run_subcommand(db, args, ctx)
+    return reply
+
+
+def _stream_of(db: Db, key: bytes) -> StreamValue:
+    """Raises RespError."""
+    stream = db.collection(StreamValue, key)
+    if stream is None:
+        raise errors.generic(
+            "The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM "
+            "option to create an empty stream automatically."
+        )
+    return stream
+
+
+def _group_of(db: Db, args: Sequence[bytes]) -> tuple[StreamValue, Group]:
+    """Raises RespError."""
+    stream = _stream_of(db, args[2])
+    group = stream.group(args[3])
+    if group is None:
+        raise no_such_group(args[2], args[3])
+    return stream, group
+
+
+def no_such_group(key: bytes, name: bytes) -> RespError:
+    return RespError(f"NOGROUP No such consumer group '{quoted(name)}' for key name '{quoted(key)}'")
+
+
+def _entries_read(args: Sequence[bytes], *, may_make: bool) -> tuple[int | None, bool]:
+    """ENTRIESREAD, and whether there is MKSTREAM. Raises RespError."""
+    read, makes, rest = None, False, iter(args[5:])
+    for word in rest:
+        number = None
+        if may_make and word.upper() == b"MKSTREAM":
+            makes = True
+        elif word.upper() == b"ENTRIESREAD" and (number := next(rest, None)) is not None:
+            read = integer(number)
+            if read < -1:
+                raise errors.generic("value for ENTRIESREAD must be positive or -1")
+        else:
+            raise errors.bad_subcommand_syntax(args[0], args[1])
+    return None if read == -1 else read, makes
+
+
+@command(
+    "XGROUP|CREATE",
+    arity=-5,
+    flags="write denyoom",
+    keys=(2, 2, 1),
+    access="RW insert",
+    group="stream",
+    since="5.0.0",
+    summary="Make a group",
+    syntax="key groupname (id: id | new_id=$) [MKSTREAM] [ENTRIESREAD entries_read:integer]",
+    history=("7.0.0 Takes `ENTRIESREAD`",),
+)
+def xgroup_create(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    read, makes = _entries_read(args, may_make=True)
+    stream = db.changing(StreamValue, args[2]) if makes else _stream_of(db, args[2])
+    if len(args) > _CREATE_WORDS_MAX:
+        raise errors.bad_subcommand_syntax(args[0], args[1])
+    last_id = stream.last_id if args[4] == b"$" else parse_id(args[4])
+    if stream.group(args[3]) is not None:
+        raise RespError("BUSYGROUP Consumer Group name already exists")
+    stream.make_group(args[3], last_id, read and min(read, stream.entries_added))
+    db.notify(STREAM, b"xgroup-create", args[2])
+    return OK
+
+
+@command(
+    "XGROUP|SETID",
+    arity=-5,
+    flags="write",
+    keys=(2, 2, 1),
+    access="RW update",
+    group="stream",
+    since="5.0.0",
+    summary="Set the last id that a group was given",
+    syntax="key groupname (id: id | new_id=$) [ENTRIESREAD entries_read:integer]",
+    history=("7.0.0 Takes `ENTRIESREAD`",),
+)
+def xgroup_setid(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    read, _ = _entries_read(args, may_make=False)
+    stream, group = _group_of(db, args)
+    last_id = stream.last_id if args[4] == b"$" else parse_bound(args[4])
+    stream.set_group(group._replace(last_id=last_id, entries_read=read and min(read, stream.entries_added)))
+    db.notify(STREAM, b"xgroup-setid", args[2])
+    return OK
+
+
+@command(
+    "XGROUP|DESTROY",
+    arity=4,
+    flags="write",
+    keys=(2, 2, 1),
+    access="RW delete",
+    group="stream",
+    since="5.0.0",
+    summary="Remove a group",
+    complexity="O(N) for N pending entries",
+    syntax="key groupname",
+)
+def xgroup_destroy(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    stream = _stream_of(db, args[2])
+    group = stream.group(args[3])
+    if group is None:
+        return 0
+    stream.delete_group(group)
+    db.notify(STREAM, b"xgroup-destroy", args[2])
+    return 1
+
+
+@command(
+    "XGROUP|CREATECONSUMER",
+    arity=5,
+    flags="write denyoom",
+    keys=(2, 2, 1),
+    access="RW insert",
+    group="stream",
+    since="6.2.0",
+    summary="Make a consumer",
+    syntax="key groupname consumername",
+)
+def xgroup_createconsumer(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    stream, group = _group_of(db, args)
+    return int(see(db, stream, group, args[4], args[2], refresh=False))
+
+
+@command(
+    "XGROUP|DELCONSUMER",
+    arity=5,
+    flags="write",
+    keys=(2, 2, 1),
+    access="RW delete",
+    group="stream",
+    since="5.0.0",
+    summary="Remove a consumer, and what is pending for it",
+    syntax="key groupname consumername",
+)
+def xgroup_delconsumer(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    stream, group = _group_of(db, args)
+    if stream.consumer(group, args[4]) is None:
+        return 0
+    pending = stream.delete_consumer(group, args[4])
+    db.notify(STREAM, b"xgroup-delconsumer", args[2])
+    return pending

@@ -1,0 +1,180 @@
+"""XINFO: what there is to know of a stream and its groups."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from itertools import islice
+
+from respkv import errors
+from respkv.commands.core.args import integer
+from respkv.commands.core.context import Context
+from respkv.commands.core.table import command, run_subcommand
+from respkv.commands.streams.stream_groups import lag, no_such_group
+from respkv.commands.streams.stream_ids import shown
+from respkv.commands.streams.streams import entry_reply, first_id, metered
+from respkv.keyspace.collections.streams import Consumer, Group, Pending, StreamValue
+from respkv.keyspace.db import Db
+from respkv.reply import Reply
+from respkv.reply_limit import Meter
+
+_SHOWN = 10
+
+
+@command(
+    "XINFO",
+    arity=-2,
+    group="stream",
+    group_category=False,
+    since="5.0.0",
+    summary="Look at streams",
+    complexity="That of the subcommand",
+)
+def xinfo(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    reply: Reply = run_subcommand(db, args, ctx)
+    return reply
+
+
+def _stream_of(db: Db, key: bytes) -> StreamValue:
+    """Raises RespError."""
+    stream = db.collection(StreamValue, key)
+    if stream is None:
+        raise errors.no_such_key()
+    return stream
+
+
+@command(
+    "XINFO|STREAM",
+    arity=-3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    access="RO access",
+    group="stream",
+    since="5.0.0",
+    summary="Describe a stream",
+    complexity="O(1), and with FULL O(N) for N entries shown",
+    syntax="key [FULL (full: [COUNT count:integer])]",
+    history=(
+        "6.0.0 Takes `FULL`",
+        "7.0.0 Tells `max-deleted-entry-id`, `entries-added`, `recorded-first-entry-id`, `lag` and more",
+        "7.2.0 Tells `active-time`",
+    ),
+)
+def xinfo_stream(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    stream = _stream_of(db, args[2])
+    count = _full_count(args)
+    pages = sum(map(len, stream.root.tops[:1]))
+    found: dict[bytes, Reply] = {
+        b"length": len(stream),
+        b"radix-tree-keys": pages,
+        b"radix-tree-nodes": pages + 1,
+        b"last-generated-id": shown(stream.last_id),
+        b"max-deleted-entry-id": shown(stream.max_deleted_id),
+        b"entries-added": stream.entries_added,
+        b"recorded-first-entry-id": shown(first_id(stream)),
+    }
+    if count is None:
+        found[b"groups"] = sum(1 for _ in stream.groups())
+        found[b"first-entry"] = next(map(entry_reply, stream.entries()), None)
+        found[b"last-entry"] = next(map(entry_reply, stream.entries_backwards()), None)
+        return found
+    found[b"entries"] = list(map(entry_reply, metered(islice(stream.entries(), count or None), Meter())))
+    found[b"groups"] = [_full_group(stream, group, count or None) for group in stream.groups()]
+    return found
+
+
+def _full_count(args: Sequence[bytes]) -> int | None:
+    """How many of each are to be shown (0: all); None without FULL. Raises RespError."""
+    options = args[3:]
+    if not options:
+        return None
+    if len(options) not in (1, 3) or options[0].upper() != b"FULL":
+        raise errors.bad_subcommand_syntax(args[0], args[1])
+    if len(options) == 1:
+        return _SHOWN
+    if options[1].upper() != b"COUNT":
+        raise errors.bad_subcommand_syntax(args[0], args[1])
+    count = integer(options[2])
+    return _SHOWN if count < 0 else count
+
+
+def _full_group(stream: StreamValue, group: Group, count: int | None) -> Reply:
+    pending = list(stream.pending(group))
+    return {
+        b"name": group.name,
+        b"last-delivered-id": shown(group.last_id),
+        b"entries-read": group.entries_read,
+        b"lag": lag(stream, group),
+        b"pel-count": len(pending),
+        b"pending": [[shown(each.id), each.consumer, *each[2:]] for each in pending[:count]],
+        b"consumers": [_full_consumer(consumer, pending, count) for consumer in stream.consumers(group)],
+    }
+
+
+def _full_consumer(consumer: Consumer, pending: list[Pending], count: int | None) -> Reply:
+    own = [each for each in pending if each.owner == consumer.name]
+    return {
+        b"name": consumer.name,
+        b"seen-time": consumer.seen_ms,
+        b"active-time": consumer.active_ms or -1,
+        b"pel-count": len(own),
+        b"pending": [[shown(each.id), *each[2:]] for each in own[:count]],
+    }
+
+
+@command(
+    "XINFO|GROUPS",
+    arity=3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    access="RO access",
+    group="stream",
+    since="5.0.0",
+    summary="List the groups of a stream",
+    syntax="key",
+    history=("7.0.0 Tells `entries-read` and `lag`",),
+)
+def xinfo_groups(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    stream = _stream_of(db, args[2])
+    return [
+        {
+            b"name": group.name,
+            b"consumers": sum(1 for _ in stream.consumers(group)),
+            b"pending": sum(1 for _ in stream.pending(group)),
+            b"last-delivered-id": shown(group.last_id),
+            b"entries-read": group.entries_read,
+            b"lag": lag(stream, group),
+        }
+        for group in stream.groups()
+    ]
+
+
+@command(
+    "XINFO|CONSUMERS",
+    arity=4,
+    flags="readonly",
+    keys=(2, 2, 1),
+    access="RO access",
+    group="stream",
+    since="5.0.0",
+    summary="List the consumers of a group",
+    tips="nondeterministic_output",
+    syntax="key groupname",
+    history=("7.2.0 Tells `inactive`",),
+)
+def xinfo_consumers(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    stream = _stream_of(db, args[2])
+    group = stream.group(args[3])
+    if group is None:
+        raise no_such_group(args[2], args[3])
+    counts = Counter(each.owner for each in stream.pending(group))
+    now_ms = db.now_ms - db.ahead_ms
+    return [
+        {
+            b"name": each.name,
+            b"pending": counts[each.name],
+            b"idle": max(0, now_ms - each.seen_ms),
+            b"inactive": max(0, now_ms - each.active_ms) if each.active_ms else -1,
+        }
+        for each in stream.consumers(group)
+    ]

@@ -1,0 +1,431 @@
+"""The stream commands but those about groups (`respkv.commands.streams.stream_groups`)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Final, NamedTuple
+
+from respkv import errors
+from respkv.commands.core.args import integer, integer_else
+from respkv.commands.core.context import Context
+from respkv.commands.core.table import KeySpec, command
+from respkv.commands.streams.stream_deletes import REFERENCES, REFERENCES_SYNTAX
+from respkv.commands.streams.stream_ids import NewId, after, before, parse_end, parse_id, parse_start, shown
+from respkv.keyspace.collections.rows import ID_MIN
+from respkv.keyspace.collections.streams import ID_MAX, Entry, StreamValue
+from respkv.keyspace.db import Db
+from respkv.keyspace.events import STREAM
+from respkv.reply import NULL_ARRAY, OK, PairMap, Reply
+from respkv.reply_limit import ELEMENT_BYTES, Meter, check_readable
+
+_PARTS_MAX: Final = 100
+_ENTRY_BYTES: Final = 3 * ELEMENT_BYTES  # an entry in a reply: its array, its id and the array of its fields
+
+_TRIM_SYNTAX: Final = (
+    "(strategy: MAXLEN | MINID@6.2.0) [operator: equal==|approximately=~] threshold [LIMIT count:integer@6.2.0]"
+)
+_REFERENCES_HISTORY: Final = "8.2.0 Takes `KEEPREF`, `DELREF` and `ACKED`"
+
+
+def entry_reply(entry: Entry) -> list[Reply]:
+    return [shown(entry.id), entry.fields]
+
+
+def metered(entries: Iterable[Entry], meter: Meter) -> Iterator[Entry]:
+    """Counts entries for a reply as they are loaded. Raises RespError at the reply size limit."""
+    for entry in entries:
+        meter.add_strings(entry.fields, other_bytes=_ENTRY_BYTES)
+        yield entry
+
+
+def first_id(stream: StreamValue) -> bytes:
+    """Of the first entry; the least id if there is none."""
+    return next((entry.id for entry in stream.entries()), ID_MIN)
+
+
+# --- adding and trimming ---
+
+
+class _Trim(NamedTuple):
+    """What is to be left: the last `length_max` entries, or those from `least_id` on.
+
+    `is_about`: only whole parts go, `limit` entries at the most (0: any number; None: `_PARTS_MAX` parts).
+    `references`: one of `REFERENCES`.
+    """
+
+    length_max: int | None
+    least_id: bytes
+    is_about: bool
+    limit: int | None
+    references: bytes
+
+    def run(self, stream: StreamValue, part_entries: int) -> int:
+        """How many entries were removed."""
+        length = len(stream)
+        excess = stream.count_before(self.least_id) if self.length_max is None else length - self.length_max
+        if self.is_about:
+            excess = min(excess, (_PARTS_MAX * part_entries if self.limit is None else self.limit) or excess)
+            if excess < length:  # a part begins with every so many entries that were added, if none was deleted
+                gone = stream.entries_added - length
+                excess -= (gone + excess) % (part_entries or length)
+        if self.references == b"ACKED":
+            return self._trim_done(stream, excess)
+        if self.references == b"DELREF":
+            for entry in list(islice(stream.entries(), max(0, excess))):
+                stream.forget(entry.id)
+        return stream.trim(excess)
+
+    def _trim_done(self, stream: StreamValue, excess: int) -> int:
+        """Up to `excess` of those that all groups are done with, wherever they are; with MINID only below that."""
+        entries = islice(stream.entries(), excess if self.length_max is None and excess > 0 else None)
+        done = [entry.id for entry in islice((each for each in entries if stream.is_done(each.id)), max(0, excess))]
+        return sum([stream.delete(entry_id) for entry_id in done])
+
+
+def _check_threshold(strategy: bytes, threshold: bytes) -> None:
+    """Raises RespError."""
+    if strategy == b"MINID":
+        parse_id(threshold)
+    elif integer(threshold) < 0:
+        raise errors.generic("The MAXLEN argument must be >= 0.")
+
+
+def _options(args: Sequence[bytes], *, adds: bool) -> tuple[int, _Trim | None, bool]:
+    """Of XADD (`adds`) and XTRIM: where they end, how to trim, and whether the stream has to be there. Raises
+    RespError."""
+    at, must_exist = 2, False
+    strategy, threshold, is_about, limit, references = b"", b"", False, None, b""
+    while at < len(args):
+        name, left = args[at].upper(), len(args) - at - 1
+        if name in (b"MAXLEN", b"MINID") and left:
+            if strategy:
+                raise errors.generic("syntax error, MAXLEN and MINID options at the same time are not compatible")
+            strategy, is_about = name, args[at + 1] == b"~" and left > 1
+            at += 1 + (args[at + 1] in (b"~", b"=") and left > 1)
+            threshold = args[at]
+            _check_threshold(strategy, threshold)
+        elif name == b"LIMIT" and left:
+            at += 1
+            limit = integer(args[at])
+            if limit < 0:
+                raise errors.generic("The LIMIT argument must be >= 0.")
+        elif adds and name == b"NOMKSTREAM":
+            must_exist = True
+        elif name in REFERENCES and not references:
+            references = name
+        elif adds:
+            break
+        else:
+            raise errors.syntax()
+        at += 1
+    if not strategy:
+        if limit:
+            raise errors.generic("syntax error, LIMIT cannot be used without specifying a trimming strategy")
+        if not adds:
+            raise errors.generic("syntax error, XTRIM must be called with a trimming strategy")
+        return at, None, must_exist
+    if limit is not None and not is_about:
+        raise errors.generic("syntax error, LIMIT cannot be used without the special ~ option")
+    length_max = integer(threshold) if strategy == b"MAXLEN" else None
+    least_id = ID_MIN if strategy == b"MAXLEN" else parse_id(threshold)
+    return at, _Trim(length_max, least_id, is_about, limit, references), must_exist
+
+
+@command(
+    "XADD",
+    arity=-5,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="stream",
+    since="5.0.0",
+    summary="Add an entry to a stream",
+    tips="nondeterministic_output",
+    key_notes="UPDATE, as it may trim, too",
+    complexity="O(1), and O(N) to trim N entries",
+    syntax=f"key [NOMKSTREAM@6.2.0] {REFERENCES_SYNTAX} [trim: {_TRIM_SYNTAX}] (id_or_auto: auto_id=* | id) "
+    "(field_value: field value)...",
+    history=(
+        "6.2.0 Takes `NOMKSTREAM`, `MINID` and `LIMIT`",
+        "7.0.0 Takes ids of the form `<ms>-*`",
+        _REFERENCES_HISTORY,
+    ),
+)
+def xadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    at, trim, must_exist = _options(args, adds=True)
+    new_id = NewId.parse(args[at]) if at < len(args) else NewId(None, None)
+    fields = args[at + 1 :]
+    if not fields or len(fields) % 2:
+        raise errors.arity("xadd")
+    check_readable(fields)
+    if new_id == (0, 0):
+        raise errors.generic("The ID specified in XADD must be greater than 0-0")
+    if must_exist and not db.exists(args[1]):
+        return None
+    stream = db.changing(StreamValue, args[1])
+    last_id = stream.last_id
+    if last_id == ID_MAX:
+        raise errors.generic("The stream has exhausted the last possible ID, unable to add more items")
+    entry_id = new_id.following(last_id, db.now_ms - db.ahead_ms)
+    if entry_id is None:
+        raise errors.generic("The ID specified in XADD is equal or smaller than the target stream top item")
+    stream.add(entry_id, fields)
+    db.notify(STREAM, b"xadd", args[1])
+    if trim is not None and trim.run(stream, db.encodings.stream_entries):
+        db.notify(STREAM, b"xtrim", args[1])
+    return shown(entry_id)
+
+
+@command(
+    "XTRIM",
+    arity=-4,
+    flags="write",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="stream",
+    since="5.0.0",
+    summary="Remove the first entries of a stream",
+    complexity="O(N) for N entries removed",
+    tips="nondeterministic_output",
+    syntax=f"key (trim: {_TRIM_SYNTAX} {REFERENCES_SYNTAX})",
+    history=("6.2.0 Takes `MINID` and `LIMIT`", _REFERENCES_HISTORY),
+)
+def xtrim(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    _, trim, _ = _options(args, adds=False)
+    stream = db.collection(StreamValue, args[1])
+    if stream is None or trim is None:
+        return 0
+    removed = trim.run(stream, db.encodings.stream_entries)
+    if removed:
+        db.notify(STREAM, b"xtrim", args[1])
+    return removed
+
+
+@command(
+    "XSETID",
+    arity=-3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="stream",
+    since="5.0.0",
+    summary="Set the last id of a stream",
+    syntax="key last-id [ENTRIESADDED entries_added:integer@7.0.0] [MAXDELETEDID max_deleted_entry_id@7.0.0]",
+    history=("7.0.0 Takes `ENTRIESADDED` and `MAXDELETEDID`",),
+)
+def xsetid(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    last_id, added, deleted = parse_id(args[2]), None, ID_MIN
+    for at in range(3, len(args), 2):
+        name = args[at].upper()
+        if at + 1 == len(args) or name not in (b"ENTRIESADDED", b"MAXDELETEDID"):
+            raise errors.syntax()
+        if name == b"ENTRIESADDED":
+            added = integer(args[at + 1])
+            if added < 0:
+                raise errors.generic("entries_added must be positive")
+        else:
+            deleted = parse_id(args[at + 1])
+            if last_id < deleted:
+                raise errors.generic("The ID specified in XSETID is smaller than the provided max_deleted_entry_id")
+    stream = db.collection(StreamValue, args[1])
+    if stream is None:
+        raise errors.no_such_key()
+    if len(stream):
+        if last_id < next(stream.entries_backwards()).id:
+            raise errors.generic("The ID specified in XSETID is smaller than the target stream top item")
+        if added is not None and added < len(stream):
+            raise errors.generic("The entries_added specified in XSETID is smaller than the target stream length")
+    deleted = stream.max_deleted_id if deleted == ID_MIN else deleted
+    stream.set_head(last_id, deleted, stream.entries_added if added is None else added)
+    db.notify(STREAM, b"xsetid", args[1])
+    return OK
+
+
+# --- reading ---
+
+
+@command(
+    "XLEN",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO",
+    group="stream",
+    since="5.0.0",
+    summary="Count the entries of a stream",
+    syntax="key",
+)
+def xlen(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    stream = db.collection(StreamValue, args[1])
+    return 0 if stream is None else len(stream)
+
+
+def _range(db: Db, args: list[bytes], start: bytes, end: bytes, *, backwards: bool) -> Reply:
+    first, last = parse_start(start), parse_end(end)
+    count = -1
+    for at in range(4, len(args), 2):
+        if args[at].upper() != b"COUNT" or at + 1 == len(args):
+            raise errors.syntax()
+        count = max(0, integer(args[at + 1]))
+    stream = db.collection(StreamValue, args[1])
+    if stream is None:
+        return []
+    if not count:
+        return NULL_ARRAY
+    entries = stream.entries_backwards(first, last) if backwards else stream.entries(first, last)
+    return list(map(entry_reply, metered(entries if count < 0 else islice(entries, count), Meter())))
+
+
+_RANGE_COMPLEXITY: Final = "O(N) for N entries returned"
+
+
+@command(
+    "XRANGE",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="stream",
+    since="5.0.0",
+    summary="Read the entries between two ids",
+    complexity=_RANGE_COMPLEXITY,
+    syntax="key start end [COUNT count:integer]",
+    history=("6.2.0 Takes ids behind `(`, which are left out",),
+)
+def xrange_(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _range(db, args, args[2], args[3], backwards=False)
+
+
+@command(
+    "XREVRANGE",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="stream",
+    since="5.0.0",
+    summary="Read the entries between two ids, the last one first",
+    complexity=_RANGE_COMPLEXITY,
+    syntax="key end start [COUNT count:integer]",
+    history=("6.2.0 Takes ids behind `(`, which are left out",),
+)
+def xrevrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _range(db, args, args[3], args[2], backwards=True)
+
+
+class Reading(NamedTuple):
+    """The arguments of XREAD and XREADGROUP. `block_ms` None: it does not wait. `limit` 0: there is none. `claim_ms`
+    None: it reads new entries alone."""
+
+    keys: Sequence[bytes]
+    ids: Sequence[bytes]
+    limit: int
+    block_ms: int | None
+    group: bytes | None
+    consumer: bytes
+    acknowledges: bool
+    claim_ms: int | None
+
+
+_OF_GROUPS: Final = {b"GROUP": 2, b"CLAIM": 1, b"NOACK": 0}
+"""The options of XREADGROUP alone, and how many words belong to each."""
+
+
+def reading_of(args: Sequence[bytes]) -> Reading:
+    """Raises RespError."""
+    name = args[0].upper().decode()
+    count, block_ms, group, consumer, acknowledges, claim_ms = 0, None, None, b"", False, None
+    at = 1
+    while at < len(args):
+        word, left = args[at].upper(), len(args) - at - 1
+        if word == b"BLOCK" and left:
+            at += 1
+            block_ms = _timeout_ms(args[at])
+        elif word == b"COUNT" and left:
+            at += 1
+            count = max(0, integer(args[at]))
+        elif word == b"STREAMS" and left:
+            rest = args[at + 1 :]
+            if len(rest) % 2:
+                raise errors.generic(
+                    "Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified."
+                )
+            if name == "XREADGROUP" and group is None:
+                raise errors.generic("Missing GROUP option for XREADGROUP")
+            half = len(rest) // 2
+            return Reading(rest[:half], rest[half:], count, block_ms, group, consumer, acknowledges, claim_ms)
+        elif word in _OF_GROUPS and left >= _OF_GROUPS[word]:
+            if name != "XREADGROUP":
+                option = word.decode()
+                raise errors.generic(f"The {option} option is only supported by XREADGROUP. You called XREAD instead.")
+            if word == b"NOACK":
+                acknowledges = True
+            elif word == b"CLAIM":
+                claim_ms = integer_else(args[at + 1], "min-idle-time is not an integer or out of range")
+                if claim_ms < 0:
+                    raise errors.generic("min-idle-time must be a positive integer")
+                at += 1
+            else:
+                group, consumer = args[at + 1 : at + 3]
+                at += 2
+        else:
+            raise errors.syntax()
+        at += 1
+    raise errors.syntax()
+
+
+def _timeout_ms(text: bytes) -> int:
+    found = integer_else(text, "timeout is not an integer or out of range")
+    if found < 0:
+        raise errors.generic("timeout is negative")
+    return found
+
+
+def read_reply(found: Iterable[tuple[bytes, list[Reply]]]) -> Reply:
+    """What was read from each stream that has something; null without any."""
+    pairs = list(found)
+    return PairMap(pairs) if pairs else NULL_ARRAY
+
+
+@command(
+    "XREAD",
+    arity=-4,
+    flags="readonly blocking movablekeys",
+    group="stream",
+    since="5.0.0",
+    key_specs=(KeySpec(1, -1, 1, ("RO", "access"), keyword="STREAMS"),),
+    summary="Read the entries of streams behind some ids, or wait for one",
+    complexity=_RANGE_COMPLEXITY,
+    syntax="[COUNT count:integer] [BLOCK milliseconds:integer] STREAMS (streams: key... id...)",
+    history=("7.4.0 Takes `+` for the last entry",),
+)
+def xread(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    reading = reading_of(args)
+    found: list[tuple[bytes, list[Reply]]] = []
+    meter = Meter()
+    starts = [read_from(db, key, text) for key, text in zip(reading.keys, reading.ids, strict=True)]
+    for key, last in zip(reading.keys, starts, strict=True):
+        stream, start = db.collection(StreamValue, key), after(last)
+        if stream is not None and start is not None:
+            db.suspender.check()
+            entries = islice(stream.entries(start), reading.limit or None)
+            replies: list[Reply] = list(map(entry_reply, metered(entries, meter)))
+            if replies:
+                found.append((key, replies))
+    return read_reply(found)
+
+
+def read_from(db: Db, key: bytes, text: bytes) -> bytes:
+    """The id behind which XREAD reads a stream: with `+` that before the last entry. Raises RespError."""
+    stream = db.collection(StreamValue, key)
+    if text in (b"$", b"+"):
+        last = None if stream is None or text == b"$" else next(stream.entries_backwards(), None)
+        if last is not None:
+            return before(last.id) or ID_MIN
+        return ID_MIN if stream is None else stream.last_id
+    if text == b">":
+        raise errors.generic(
+            "The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option."
+        )
+    return parse_id(text)

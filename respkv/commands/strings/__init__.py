@@ -1,0 +1,1 @@
+"""String and bitmap commands."""

@@ -1,0 +1,304 @@
+"""Strings as arrays of bits: SETBIT, GETBIT, BITCOUNT, BITPOS, BITOP. Bit 0 is the most significant of the first byte.
+
+Long strings are worked on in chunks of `_CHUNK_BYTES` as big integers or by `bytes` methods: about 0.2 s for the
+BITCOUNT of 100 MB and 0.4 s for a BITOP of two such strings, where a loop over bytes would hold up the node for many
+seconds. BITFIELD is in `bitfield`.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Iterable
+from functools import partial, reduce
+from typing import Final
+
+from respkv import errors
+from respkv.commands.core.args import integer, integer_else, wrap64
+from respkv.commands.core.context import Context
+from respkv.commands.core.table import KeySpec, command
+from respkv.keyspace.db import Db
+from respkv.keyspace.events import GENERIC, STRING
+from respkv.keyspace.suspension import Check
+from respkv.reply import Reply
+
+_CHUNK_BYTES: Final = 1 << 18
+_NOT: Final = bytes(255 - byte for byte in range(256))
+_BIT_OPERATIONS: Final[dict[bytes, Callable[[int, int], int]]] = {
+    b"AND": operator.and_,
+    b"OR": operator.or_,
+    b"XOR": operator.xor,
+}
+# Of the first string and all others, joined by OR.
+_AGAINST_OTHERS: Final[dict[bytes, Callable[[int, int], int]]] = {
+    b"DIFF": lambda first, others: first & ~others,
+    b"DIFF1": lambda first, others: ~first & others,
+    b"ANDOR": operator.and_,
+}
+_BAD_OFFSET: Final = "bit offset is not an integer or out of range"
+_BAD_BIT: Final = "bit is not an integer or out of range"
+
+
+def bit_offset(text: bytes, ctx: Context, width: int = 0) -> int:
+    """The position of a bit within the largest string there may be.
+
+    With `width`, `#n` counts in fields of so many bits. Raises RespError.
+    """
+    counts_fields = width > 0 and text.startswith(b"#")
+    offset = integer_else(text[1:] if counts_fields else text, _BAD_OFFSET)
+    if counts_fields:
+        offset = wrap64(offset * width)
+    if offset < 0 or offset >> 3 >= ctx.value_bytes_max:
+        raise errors.generic(_BAD_OFFSET)
+    return offset
+
+
+def _bit(db: Db, key: bytes, offset: int) -> int:
+    byte = db.string_part(key, offset >> 3, (offset >> 3) + 1)
+    return byte[0] >> (7 - (offset & 7)) & 1 if byte else 0
+
+
+@command(
+    "SETBIT",
+    arity=4,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    access="RW access update",
+    group="bitmap",
+    since="2.2.0",
+    summary="Set one bit of a string",
+    syntax="key offset:integer value:integer",
+)
+def setbit(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    key = args[1]
+    offset = bit_offset(args[2], ctx)
+    wanted = integer_else(args[3], _BAD_BIT)
+    if wanted not in (0, 1):
+        raise errors.generic(_BAD_BIT)
+    at, mask = offset >> 3, 0x80 >> (offset & 7)
+    length = db.string_length(key)
+    byte = (db.string_part(key, at, at + 1) or b"\0")[0]
+    was = int(byte & mask > 0)
+    if wanted != was or length is None or at >= length:
+        db.write_part(key, at, bytes((byte ^ mask if wanted != was else byte,)))
+        db.notify(STRING, b"setbit", key)
+    return was
+
+
+@command(
+    "GETBIT",
+    arity=3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="bitmap",
+    since="2.2.0",
+    summary="Read one bit of a string",
+    syntax="key offset:integer",
+)
+def getbit(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    offset = bit_offset(args[2], ctx)
+    return _bit(db, args[1], offset)
+
+
+# --- counting and finding ---
+
+
+def popcount(data: bytes) -> int:
+    """How many bits of `data` are set."""
+    if len(data) <= _CHUNK_BYTES:
+        return int.from_bytes(data, "little").bit_count()
+    view = memoryview(data)
+    return sum(
+        int.from_bytes(view[start : start + _CHUNK_BYTES], "little").bit_count()
+        for start in range(0, len(data), _CHUNK_BYTES)
+    )
+
+
+def _is_bits(unit: bytes) -> bool:
+    """Whether a range is in bits. Raises RespError for another word than BIT and BYTE."""
+    if unit.upper() not in (b"BIT", b"BYTE"):
+        raise errors.syntax()
+    return unit.upper() == b"BIT"
+
+
+def _clamp(start: int, end: int, total: int) -> tuple[int, int]:
+    """A range as Redis takes it: negative numbers count from the end, both ends belong to it."""
+    start = max(start + total if start < 0 else start, 0)
+    end = max(end + total if end < 0 else end, 0)
+    return start, min(end, total - 1)
+
+
+@command(
+    "BITCOUNT",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="bitmap",
+    since="2.6.0",
+    summary="Count the bits that are 1",
+    complexity="O(N) for N bytes",
+    syntax="key [index: start:integer end:integer [index_unit: BYTE | BIT]@7.0.0]",
+    history=("7.0.0 Takes `BYTE` and `BIT`",),
+)
+def bitcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.string(args[1])
+    if value is None:
+        return 0
+    if len(args) == 2:
+        return popcount(value)
+    if len(args) not in (4, 5):
+        raise errors.syntax()
+    start, end = integer(args[2]), integer(args[3])
+    if start < 0 and end < 0 and start > end:
+        return 0
+    in_bits = len(args) == 5 and _is_bits(args[4])
+    start, end = _clamp(start, end, len(value) * 8 if in_bits else len(value))
+    if start > end:
+        return 0
+    if not in_bits:
+        return popcount(value[start : end + 1])
+    part = value[start >> 3 : (end >> 3) + 1]
+    before, after = part[0] >> (8 - (start & 7)), part[-1] & (0x7F >> (end & 7))
+    return popcount(part) - before.bit_count() - after.bit_count()
+
+
+@command(
+    "BITPOS",
+    arity=-3,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="bitmap",
+    since="2.8.7",
+    summary="Find the first bit that is 1, or 0",
+    complexity="O(N) for N bytes",
+    syntax="key bit:integer [index: start:integer [end_index: end:integer [index_unit: BYTE | BIT]@7.0.0]]",
+    history=("7.0.0 Takes `BYTE` and `BIT`",),
+)
+def bitpos(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    wanted = integer(args[2])
+    if wanted not in (0, 1):
+        raise errors.generic("The bit argument must be 1 or 0.")
+    value = db.string(args[1])
+    if value is None:
+        return -1 if wanted else 0
+    start, end = _bit_range(args, len(value))
+    if start > end:
+        return -1
+    found = _find_bit(value, wanted, start, end)
+    if found < 0 and not wanted and len(args) <= 4:
+        return end + 1  # without an end, zeros go on behind the string
+    return found
+
+
+def _bit_range(args: list[bytes], size: int) -> tuple[int, int]:
+    """BITPOS's range in bits; the start is beyond the end if nothing is in it. Raises RespError."""
+    if len(args) == 3:
+        return 0, size * 8 - 1
+    if len(args) > 6:
+        raise errors.syntax()
+    start = integer(args[3])
+    in_bits = len(args) == 6 and _is_bits(args[5])
+    end = integer(args[4]) if len(args) >= 5 else size - 1
+    start, end = _clamp(start, end, size * 8 if in_bits else size)
+    return (start, end) if in_bits or start > end else (start * 8, end * 8 + 7)
+
+
+def _find_bit(value: bytes, wanted: int, start: int, end: int) -> int:
+    """The first bit from `start` to `end` that is `wanted`; -1 if none is."""
+    skipped = b"\0" if wanted else b"\xff"
+    first, last = start >> 3, end >> 3
+    head = value[first] ^ skipped[0]  # now a set bit is one that is wanted
+    head &= 0xFF >> (start & 7)
+    if head:
+        found = first * 8 + 8 - head.bit_length()
+        return found if found <= end else -1
+    for at in range(first + 1, last + 1, _CHUNK_BYTES):
+        rest = value[at : min(at + _CHUNK_BYTES, last + 1)]
+        stripped = rest.lstrip(skipped)
+        if stripped:
+            byte = at + len(rest) - len(stripped)
+            found = byte * 8 + 8 - (stripped[0] ^ skipped[0]).bit_length()
+            return found if found <= end else -1
+    return -1
+
+
+# --- combining ---
+
+
+@command(
+    "BITOP",
+    arity=-4,
+    flags="write denyoom",
+    keys=(2, -1, 1),
+    group="bitmap",
+    since="2.6.0",
+    key_specs=(KeySpec(2, 0, 1, ("OW", "update")), KeySpec(3, -1, 1, ("RO", "access"))),
+    summary="Combine strings bit by bit",
+    complexity="O(N) for N bytes",
+    syntax="(operation: AND | OR | XOR | NOT | DIFF@8.2.0 | DIFF1@8.2.0 | ANDOR@8.2.0 | ONE@8.2.0) "
+    "destkey:key key#1...",
+    history=("8.2.0 Takes `DIFF`, `DIFF1`, `ANDOR` and `ONE`",),
+)
+def bitop(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    name, target, sources = args[1].upper(), args[2], args[3:]
+    combine = _combiner(name, len(sources))
+    strings = {key: db.string(key) or b"" for key in dict.fromkeys(sources)}
+    values = [strings[key] for key in sources]
+    size = max(map(len, values))
+    if not size:
+        if db.delete(target):
+            db.notify(GENERIC, b"del", target)
+        return 0
+    result = values[0].translate(_NOT) if combine is None else _combine(combine, values, size, db.suspender.check)
+    db.set_string(target, result, raw=True)
+    db.notify(STRING, b"set", target)
+    return size
+
+
+def _combiner(name: bytes, sources: int) -> Callable[[Iterable[int]], int] | None:
+    """How BITOP makes one number of several; None for NOT. Raises RespError."""
+    if name == b"NOT":
+        if sources != 1:
+            raise errors.generic("BITOP NOT must be called with a single source key.")
+        return None
+    if name in _BIT_OPERATIONS:
+        return partial(reduce, _BIT_OPERATIONS[name])
+    if name == b"ONE":
+        return _in_one
+    if name not in _AGAINST_OTHERS:
+        raise errors.syntax()
+    if sources < 2:
+        raise errors.generic(f"BITOP {name.decode()} must be called with at least two source keys.")
+    return partial(_against_others, _AGAINST_OTHERS[name])
+
+
+def _against_others(operation: Callable[[int, int], int], numbers: Iterable[int]) -> int:
+    rest = iter(numbers)
+    return operation(next(rest), reduce(operator.or_, rest))
+
+
+def _in_one(numbers: Iterable[int]) -> int:
+    """The bits that are set in one number alone."""
+    once = more = 0
+    for number in numbers:
+        more |= once & number
+        once |= number
+    return once & ~more
+
+
+def _combine(combine: Callable[[Iterable[int]], int], values: list[bytes], size: int, check: Check) -> bytes:
+    """Combines strings bit by bit; shorter ones end in zeros."""
+    parts = []
+    for start in range(0, size, _CHUNK_BYTES):
+        end = min(start + _CHUNK_BYTES, size)
+        parts.append(combine(_numbers(values, start, end, check)).to_bytes(end - start, "little"))
+    return b"".join(parts)
+
+
+def _numbers(values: list[bytes], start: int, end: int, check: Check) -> Iterable[int]:
+    """`[start:end]` of each string as a number."""
+    for value in values:
+        check()
+        yield int.from_bytes(value[start:end], "little")

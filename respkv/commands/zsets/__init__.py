@@ -1,0 +1,1 @@
+"""Sorted set and geospatial commands."""

@@ -1,0 +1,499 @@
+"""Sorted sets of places, with the numbers of `geohash` as scores: GEOADD, GEOPOS, GEODIST, GEOHASH, and searches.
+
+A search reads the members of up to nine cells around its centre, however many there are elsewhere.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Final, NamedTuple
+
+from respkv import errors
+from respkv.commands.core.args import double, integer, integer_else
+from respkv.commands.core.context import Context
+from respkv.commands.core.results import store
+from respkv.commands.core.table import KeySpec, command
+from respkv.commands.zsets import geohash
+from respkv.commands.zsets.geohash import LATITUDE_MAX, LONGITUDE_MAX, Box, Circle, Place, Polygon, Shape
+from respkv.commands.zsets.sorted_sets import zadd
+from respkv.keyspace.collections.sorted_sets import SortedSetValue
+from respkv.keyspace.db import Db
+from respkv.reply import NULL_ARRAY, Decimal, Reply, RespError
+
+_METRES: Final = {b"M": 1.0, b"KM": 1000.0, b"FT": 0.3048, b"MI": 1609.34}
+_METRES_MAX: Final = 1e9  # everything is nearer
+_AT_ONCE: Final = 1000
+
+
+def _place(longitude: bytes, latitude: bytes) -> Place:
+    """Raises RespError."""
+    found = Place(double(longitude), double(latitude))
+    if abs(found.longitude) > LONGITUDE_MAX or abs(found.latitude) > LATITUDE_MAX:
+        raise errors.generic(f"invalid longitude,latitude pair {found.longitude:f},{found.latitude:f}")
+    return found
+
+
+def _unit(text: bytes) -> float:
+    """How many metres it has. Raises RespError."""
+    found = _METRES.get(text.upper())
+    if found is None:
+        raise errors.generic("unsupported unit provided. please use M, KM, FT, MI")
+    return found
+
+
+def _length(text: bytes, name: str) -> float:
+    """Raises RespError."""
+    try:
+        return double(text)
+    except RespError:
+        raise errors.generic(f"need numeric {name}") from None
+
+
+def _circle(radius: bytes, unit: bytes) -> tuple[Shape, float]:
+    """The area, and its unit in metres. Raises RespError."""
+    length = _length(radius, "radius")
+    if length < 0:
+        raise errors.generic("radius cannot be negative")
+    metres = _unit(unit)
+    return Circle(min(length * metres, _METRES_MAX)), metres
+
+
+def _box(width: bytes, height: bytes, unit: bytes) -> tuple[Shape, float]:
+    """The same."""
+    lengths = _length(width, "width"), _length(height, "height")
+    if min(lengths) < 0:
+        raise errors.generic("height or width cannot be negative")
+    metres = _unit(unit)
+    return Box(*(min(length * metres, _METRES_MAX) for length in lengths)), metres
+
+
+def _polygon(words: Sequence[bytes]) -> tuple[Polygon, int]:
+    """The area behind BYPOLYGON, and how many words tell it. Raises RespError."""
+    count = integer_else(words[0], "invalid number of vertices")
+    if count < 3 or len(words) <= 2 * count:
+        raise errors.generic("GEOSEARCH BYPOLYGON must have at least 3 vertices")
+    corners = zip(words[1 : 2 * count : 2], words[2 : 2 * count + 1 : 2], strict=True)
+    return Polygon(tuple(_place(*each) for each in corners)), 1 + 2 * count
+
+
+def _distance_text(length: float) -> bytes:
+    whole, rest = divmod(round(length * 10_000), 10_000)
+    return b"%d.%04d" % (whole, rest)
+
+
+def _coordinates(place: Place) -> list[Decimal]:
+    return [Decimal((b"%.17f" % degrees).rstrip(b"0").rstrip(b".")) for degrees in place]
+
+
+# --- members and their places ---
+
+
+@command(
+    "GEOADD",
+    arity=-5,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="geo",
+    since="3.2.0",
+    summary="Add members with a place each, or move them",
+    complexity="O(log(N)) a member",
+    syntax="key [condition: NX | XX]@6.2.0 [change=CH@6.2.0] "
+    "(longitude_latitude_member: longitude:double latitude:double member)...",
+    history=("6.2.0 Takes `CH`, `NX` and `XX`",),
+)
+def geoadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    at = 2
+    while at < len(args) and args[at].upper() in (b"NX", b"XX", b"CH"):
+        at += 1
+    options, words = args[2:at], args[at:]
+    if len(words) % 3 or {b"NX", b"XX"} <= {option.upper() for option in options}:
+        raise errors.syntax()
+    scored = []
+    for longitude, latitude, member in zip(words[::3], words[1::3], words[2::3], strict=True):
+        scored += [b"%d" % geohash.score_of(_place(longitude, latitude)), member]
+    return zadd(db, [b"ZADD", args[1], *options, *scored], ctx)
+
+
+def _scores(db: Db, key: bytes, members: Sequence[bytes]) -> list[float | None]:
+    value = db.collection(SortedSetValue, key)
+    return [None] * len(members) if value is None else list(map(value.get, members))
+
+
+@command(
+    "GEOPOS",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="geo",
+    since="3.2.0",
+    summary="Read the places of members",
+    complexity="O(N) for N members",
+    syntax="key member...",
+)
+def geopos(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    scores = _scores(db, args[1], args[2:])
+    return [NULL_ARRAY if score is None else _coordinates(geohash.place_of(score)) for score in scores]
+
+
+@command(
+    "GEOHASH",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="geo",
+    since="3.2.0",
+    summary="Read the places of members as geohash.org writes them",
+    complexity="O(log(N)) a member",
+    syntax="key member...",
+)
+def geohash_(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return [None if score is None else geohash.text_of(score).encode() for score in _scores(db, args[1], args[2:])]
+
+
+_UNITS: Final = "unit: M | KM | FT | MI"
+
+
+@command(
+    "GEODIST",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="geo",
+    since="3.2.0",
+    summary="Tell how far it is from one member to another",
+    complexity="O(log(N))",
+    syntax=f"key member1 member2 [{_UNITS}]",
+)
+def geodist(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    metres = _unit(args[4]) if len(args) == 5 else 1.0
+    if len(args) > 5:
+        raise errors.syntax()
+    one, other = _scores(db, args[1], args[2:4])
+    if one is None or other is None:
+        return None
+    return _distance_text(geohash.distance(geohash.place_of(one), geohash.place_of(other)) / metres)
+
+
+# --- searches ---
+
+
+class _Found(NamedTuple):
+    distance: float
+    member: bytes
+    score: float
+    place: Place
+
+
+class _Search:
+    """What a search is asked for. `value` is what it searches; None if that is absent."""
+
+    def __init__(self, db: Db, key: bytes) -> None:
+        self.value = db.collection(SortedSetValue, key)
+        self.center: Place | None = None
+        self.shape: Shape | None = None
+        self.metres = 1.0  # of the unit
+        self.count = 0
+        self.takes_any = False
+        self.order = b""
+        self.told: set[bytes] = set()
+        self.target: bytes | None = None
+        self.stores_distance = False
+
+    def member_place(self, member: bytes) -> Place:
+        """Any if there is nothing to search. Raises RespError."""
+        if self.value is None:
+            return Place(0.0, 0.0)
+        score = self.value.get(member)
+        if score is None:
+            raise errors.generic("could not decode requested zset member")
+        return geohash.place_of(score)
+
+    def read_common(self, words: Sequence[bytes], at: int) -> int:
+        """Reads an option that all searches have, and returns how many words it has; 0 if there is none at `at`. Raises
+        RespError."""
+        word = words[at].upper()
+        if word in (b"WITHDIST", b"WITHHASH", b"WITHCOORD"):
+            self.told.add(word)
+        elif word == b"ANY":
+            self.takes_any = True
+        elif word in (b"ASC", b"DESC"):
+            self.order = word
+        elif word == b"COUNT" and at + 1 < len(words):
+            self.count = integer(words[at + 1])
+            if self.count <= 0:
+                raise errors.generic("COUNT must be > 0")
+            return 2
+        else:
+            return 0
+        return 1
+
+    def check(self, storing: str) -> None:
+        """Raises RespError for options that do not go together."""
+        if self.target is not None and self.told:
+            raise errors.generic(f"{storing} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
+
+    def found(self) -> list[_Found]:
+        """The members in the order asked for."""
+        if self.takes_any and not self.count:
+            raise errors.generic("the ANY argument requires COUNT argument")
+        if self.value is None:
+            return []
+        found = list(islice(self._all(self.value), self.count if self.takes_any else None))
+        if self.order or (self.count and not self.takes_any):
+            found.sort(key=lambda each: each.distance, reverse=self.order == b"DESC")
+        return found[: self.count or None]
+
+    def _all(self, value: SortedSetValue) -> Iterator[_Found]:
+        center, shape = self.center, self.shape
+        assert center is not None
+        assert shape is not None
+        for member, score in _between(value, geohash.ranges(center, shape)):
+            place = geohash.place_of(score)
+            distance = shape.distance(center, place)
+            if distance is not None:
+                yield _Found(distance, member, score, place)
+
+    def answer(self, db: Db, event: bytes) -> Reply:
+        """Stores or tells what was found."""
+        found = self.found()
+        if self.target is not None:
+            metres = self.metres if self.stores_distance else 0
+            scores = {each.member: each.distance / metres if metres else each.score for each in found}
+            return store(db, SortedSetValue, event, self.target, scores)
+        return [self._told(each) for each in found] if self.told else [each.member for each in found]
+
+    def _told(self, found: _Found) -> list[Reply]:
+        reply: list[Reply] = [found.member]
+        if b"WITHDIST" in self.told:
+            reply.append(_distance_text(found.distance / self.metres))
+        if b"WITHHASH" in self.told:
+            reply.append(int(found.score))
+        if b"WITHCOORD" in self.told:
+            reply.append(_coordinates(found.place))
+        return reply
+
+
+def _between(value: SortedSetValue, ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[bytes, float]]:
+    """The members with these scores, some at a time."""
+    for first, end in ranges:
+        start, stop = value.position((first, b"")), value.position((end, b""))
+        for at in range(start, stop, _AT_ONCE):
+            yield from value.slice(at, min(at + _AT_ONCE, stop))
+
+
+# --- GEOSEARCH ---
+
+
+def _search(db: Db, args: list[bytes], at: int, target: bytes | None) -> Reply:
+    """GEOSEARCH with its key at `at`."""
+    search, words = _Search(db, args[at]), args[at + 1 :]
+    search.target = target
+    at = from_member = 0
+    while at < len(words):
+        word, left = words[at].upper(), len(words) - at - 1
+        if step := search.read_common(words, at):
+            at += step
+        elif word == b"STOREDIST" and target is not None:
+            search.stores_distance = True
+            at += 1
+        elif word in (b"FROMMEMBER", b"FROMLONLAT") and isinstance(search.shape, Polygon):
+            raise errors.syntax()
+        elif word == b"FROMMEMBER" and left >= 1 and (search.center is None or from_member):
+            search.center, from_member = search.member_place(words[at + 1]), True
+            at += 2
+        elif word == b"FROMLONLAT" and left >= 2 and not from_member:
+            search.center = _place(words[at + 1], words[at + 2])
+            at += 3
+        elif word == b"BYRADIUS" and left >= 2 and isinstance(search.shape, Circle | None):
+            search.shape, search.metres = _circle(words[at + 1], words[at + 2])
+            at += 3
+        elif word == b"BYBOX" and left >= 3 and isinstance(search.shape, Box | None):
+            search.shape, search.metres = _box(words[at + 1], words[at + 2], words[at + 3])
+            at += 4
+        elif word == b"BYPOLYGON" and left and search.shape is None and search.center is None:
+            polygon, step = _polygon(words[at + 1 :])
+            search.shape, search.center = polygon, polygon.center
+            at += 1 + step
+        else:
+            raise errors.syntax()
+    search.check("GEOSEARCHSTORE")
+    name = errors.quoted(args[0])
+    if search.center is None:
+        raise errors.generic(f"exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}")
+    if search.shape is None:
+        raise errors.generic(f"exactly one of BYRADIUS and BYBOX can be specified for {name}")
+    return search.answer(db, b"geosearchstore")
+
+
+_RADIUS_COMPLEXITY: Final = "O(N+log(M)) for M members, N of them near the area"
+_SEARCH_SYNTAX: Final = (
+    "(from: FROMMEMBER member | FROMLONLAT (longitude_latitude: longitude:double latitude:double)) "
+    f"(by: (circle: BYRADIUS radius:double ({_UNITS})) "
+    f"| (box: BYBOX width:double height:double ({_UNITS})) "
+    "| (polygon: BYPOLYGON num-vertices:integer (vertices: longitude:double latitude:double)...)@9.0.0) "
+    "[order: ASC | DESC] [count: COUNT count:integer [ANY]]"
+)
+_UPPER: Final = "7.0.0 Takes units in upper case"
+_POLYGONS: Final = "9.0.0 Takes `BYPOLYGON`, which has its middle itself"
+
+
+@command(
+    "GEOSEARCH",
+    arity=-7,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="geo",
+    since="6.2.0",
+    summary="Find the members in an area",
+    complexity=_RADIUS_COMPLEXITY,
+    syntax=f"key {_SEARCH_SYNTAX} [WITHCOORD] [WITHDIST] [WITHHASH]",
+    history=(_UPPER, _POLYGONS),
+)
+def geosearch(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _search(db, args, 1, None)
+
+
+@command(
+    "GEOSEARCHSTORE",
+    arity=-8,
+    flags="write denyoom",
+    keys=(1, 2, 1),
+    group="geo",
+    since="6.2.0",
+    key_specs=(KeySpec(1, 0, 1, ("OW", "update")), KeySpec(2, 0, 1, ("RO", "access"))),
+    summary="Store the members in an area as another sorted set",
+    complexity=_RADIUS_COMPLEXITY,
+    syntax=f"destination:key source:key#1 {_SEARCH_SYNTAX} [STOREDIST]",
+    history=(_UPPER, _POLYGONS),
+)
+def geosearchstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _search(db, args, 2, args[1])
+
+
+# --- GEORADIUS ---
+
+
+def _radius(db: Db, args: list[bytes], *, by_member: bool, stores: bool) -> Reply:
+    search = _Search(db, args[1])
+    at = 5 if by_member else 6
+    if not by_member:
+        search.center = _place(args[2], args[3])
+    elif search.value is not None:
+        search.center = search.member_place(args[2])
+    if search.center is not None:
+        search.shape, search.metres = _circle(args[at - 2], args[at - 1])
+    while at < len(args):
+        if step := search.read_common(args, at):
+            at += step
+        elif stores and args[at].upper() in (b"STORE", b"STOREDIST") and at + 1 < len(args):
+            search.stores_distance = args[at].upper() == b"STOREDIST"
+            search.target = args[at + 1]
+            at += 2
+        else:
+            raise errors.syntax()
+    search.check("STORE option in GEORADIUS")
+    return search.answer(db, b"georadiusstore")
+
+
+def _radius_keys(args: Sequence[bytes]) -> list[bytes]:
+    """The key that is searched, and the one behind the last STORE or STOREDIST."""
+    at, targets = 5, []
+    while at + 1 < len(args):
+        if args[at].upper() in (b"STORE", b"STOREDIST"):
+            at += 1
+            targets = [args[at]]
+        at += 1
+    return [args[1], *targets]
+
+
+def _radius_specs(first: int) -> tuple[KeySpec, ...]:
+    stored = (KeySpec(first, 0, 1, ("OW", "update"), keyword=word) for word in ("STORE", "STOREDIST"))
+    return KeySpec(1, 0, 1, ("RO", "access")), *stored
+
+
+_RADIUS: Final = f"radius:double ({_UNITS}) [WITHCOORD] [WITHDIST] [WITHHASH] "
+_AROUND: Final = f"key longitude:double latitude:double {_RADIUS}"
+_AROUND_MEMBER: Final = f"key member {_RADIUS}"
+_ANY: Final = "[count: COUNT count:integer [ANY]@6.2.0] [order: ASC | DESC]"
+_ANY_MEMBER: Final = "[count: COUNT count:integer [ANY]] [order: ASC | DESC]"
+_STORE: Final = " [STORE key#1] [STOREDIST key#2]"
+_ANY_HISTORY: Final = "6.2.0 Takes `ANY` with `COUNT`"
+
+
+@command(
+    "GEORADIUS",
+    arity=-6,
+    flags="write denyoom movablekeys",
+    keys=(1, 1, 1),
+    key_specs=_radius_specs(6),
+    keys_of=_radius_keys,
+    group="geo",
+    since="3.2.0",
+    summary="Find or store the members in a circle",
+    complexity=_RADIUS_COMPLEXITY,
+    syntax=_AROUND + _ANY + _STORE,
+    history=(_ANY_HISTORY, _UPPER),
+    deprecated="6.2.0 `GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument",
+)
+def georadius(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _radius(db, args, by_member=False, stores=True)
+
+
+@command(
+    "GEORADIUS_RO",
+    arity=-6,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="geo",
+    since="3.2.10",
+    summary="Find the members in a circle",
+    complexity=_RADIUS_COMPLEXITY,
+    syntax=_AROUND + _ANY,
+    history=(_ANY_HISTORY,),
+    deprecated="6.2.0 `GEOSEARCH` with the `BYRADIUS` argument",
+)
+def georadius_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _radius(db, args, by_member=False, stores=False)
+
+
+@command(
+    "GEORADIUSBYMEMBER",
+    arity=-5,
+    flags="write denyoom movablekeys",
+    keys=(1, 1, 1),
+    key_specs=_radius_specs(5),
+    keys_of=_radius_keys,
+    group="geo",
+    since="3.2.0",
+    summary="Find or store the members around one of them",
+    complexity=_RADIUS_COMPLEXITY,
+    syntax=_AROUND_MEMBER + _ANY_MEMBER + _STORE,
+    history=(_UPPER,),
+    deprecated="6.2.0 `GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` and `FROMMEMBER` arguments",
+)
+def georadiusbymember(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _radius(db, args, by_member=True, stores=True)
+
+
+@command(
+    "GEORADIUSBYMEMBER_RO",
+    arity=-5,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="geo",
+    since="3.2.10",
+    summary="Find the members around one of them",
+    complexity=_RADIUS_COMPLEXITY,
+    syntax=_AROUND_MEMBER + _ANY_MEMBER,
+    deprecated="6.2.0 `GEOSEARCH` with the `BYRADIUS` and `FROMMEMBER` arguments",
+)
+def georadiusbymember_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _radius(db, args, by_member=True, stores=False)

@@ -1,0 +1,391 @@
+"""The sorted set commands about members: their scores and ranks, the lowest and highest ones, and any.
+
+Those about ranges are in `sorted_ranges`, those about several sorted sets in `sorted_unions`. `pop` does what all that
+take members away by their score have in common, for others to call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import isnan
+from typing import Final
+
+from respkv import errors
+from respkv.commands.core.args import at_least, double
+from respkv.commands.core.context import Context
+from respkv.commands.core.members import random_members, scan_members
+from respkv.commands.core.results import notify_removal
+from respkv.commands.core.table import command, counted_keys
+from respkv.keyspace.collections.sorted_sets import SortedSetValue
+from respkv.keyspace.db import Db
+from respkv.keyspace.events import SORTED_SET
+from respkv.reply import NULL_ARRAY, Pairs, Reply
+from respkv.reply_limit import Meter
+
+_OPTIONS: Final = frozenset((b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
+
+
+# --- scores ---
+
+
+def _split(args: Sequence[bytes]) -> tuple[set[bytes], Sequence[bytes]]:
+    """The options of ZADD, and the scores and members behind them. Raises RespError."""
+    at, options = 2, set()
+    while at < len(args) and (word := args[at].upper()) in _OPTIONS:
+        options.add(word)
+        at += 1
+    words = args[at:]
+    if len(words) % 2 or not words:
+        raise errors.syntax()
+    if options:
+        _check(options, len(words))
+    return options, words
+
+
+def _check(options: set[bytes], count: int) -> None:
+    """Whether the options go together, and with so many words behind them. Raises RespError."""
+    if {b"NX", b"XX"} <= options:
+        raise errors.generic("XX and NX options at the same time are not compatible")
+    if len(options & {b"NX", b"GT", b"LT"}) > 1:
+        raise errors.generic("GT, LT, and/or NX options at the same time are not compatible")
+    if b"INCR" in options and count > 2:
+        raise errors.generic("INCR option supports a single increment-element pair")
+
+
+def _allow(options: set[bytes], before: float | None, score: float) -> bool:
+    """Whether a member that has the score `before`, or is new, may have another."""
+    if before is None:
+        return b"XX" not in options
+    if b"NX" in options or (b"GT" in options and score <= before):
+        return False
+    return b"LT" not in options or score < before
+
+
+def _add(db: Db, key: bytes, options: set[bytes], words: Sequence[bytes]) -> int:
+    """Gives members the scores that `words` tell. Returns how many are new, or with CH how many have changed."""
+    scores = list(map(double, words[::2]))
+    value = db.changing(SortedSetValue, key)
+    added = changed = 0
+    for member, score in zip(words[1::2], scores, strict=True):
+        if options and not _allow(options, value.get(member), score):
+            continue
+        before = value.set_score(member, score)
+        added += before is None
+        changed += before != score
+    if changed:
+        db.notify(SORTED_SET, b"zadd", key)
+    return changed if b"CH" in options else added
+
+
+def _increase(db: Db, key: bytes, options: set[bytes], text: bytes, member: bytes) -> float | None:
+    """Adds to the score of a member, and returns it; None if the options do not let it."""
+    score = double(text)
+    value = db.changing(SortedSetValue, key)
+    before = value.get(member)
+    if before is not None and b"NX" not in options:
+        score += before
+        if isnan(score):
+            raise errors.generic("resulting score is not a number (NaN)")
+    if options and not _allow(options, before, score):
+        return None
+    if score != before:
+        value.set_score(member, score)
+        db.notify(SORTED_SET, b"zincr", key)
+    return score
+
+
+@command(
+    "ZADD",
+    arity=-4,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    group="sorted-set",
+    since="1.2.0",
+    summary="Add members to a sorted set, or change their scores",
+    complexity="O(log(N)) a member",
+    syntax="key [condition: NX | XX]@3.0.2 [comparison: GT | LT]@6.2.0 [change=CH@3.0.2] [increment=INCR@3.0.2] "
+    "(score_member: score:double member)...",
+    history=("2.4.0 Takes several members", "3.0.2 Takes `XX`, `NX`, `CH` and `INCR`", "6.2.0 Takes `GT` and `LT`"),
+)
+def zadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    options, words = _split(args)
+    return _increase(db, args[1], options, *words) if b"INCR" in options else _add(db, args[1], options, words)
+
+
+@command(
+    "ZINCRBY",
+    arity=4,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    access="RW access update",
+    group="sorted-set",
+    since="1.2.0",
+    summary="Add to the score of a member",
+    complexity="O(log(N))",
+    syntax="key increment:integer member",
+)
+def zincrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _increase(db, args[1], set(), args[2], args[3])
+
+
+@command(
+    "ZREM",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW delete",
+    group="sorted-set",
+    since="1.2.0",
+    summary="Remove members",
+    complexity="O(M*log(N)) for M members",
+    syntax="key member...",
+    history=("2.4.0 Takes several members",),
+)
+def zrem(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.collection(SortedSetValue, args[1])
+    if value is None:
+        return 0
+    removed = sum(value.pop(member) is not None for member in args[2:])
+    if removed:
+        notify_removal(db, SortedSetValue, b"zrem", args[1])
+    return removed
+
+
+@command(
+    "ZSCORE",
+    arity=3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="sorted-set",
+    since="1.2.0",
+    summary="Read the score of a member",
+    syntax="key member",
+)
+def zscore(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.collection(SortedSetValue, args[1])
+    score: float | None = None if value is None else value.get(args[2])
+    return score
+
+
+@command(
+    "ZMSCORE",
+    arity=-3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="sorted-set",
+    since="6.2.0",
+    summary="Read the scores of members",
+    complexity="O(N) for N members",
+    syntax="key member...",
+)
+def zmscore(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.collection(SortedSetValue, args[1])
+    return [None] * (len(args) - 2) if value is None else list(map(value.get, args[2:]))
+
+
+@command(
+    "ZCARD",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO",
+    group="sorted-set",
+    since="1.2.0",
+    summary="Count the members",
+    syntax="key",
+)
+def zcard(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    value = db.collection(SortedSetValue, args[1])
+    return 0 if value is None else len(value)
+
+
+# --- ranks ---
+
+
+def _rank(db: Db, args: list[bytes], name: str, *, from_highest: bool) -> Reply:
+    if len(args) > 4:
+        raise errors.arity(name)
+    with_score = len(args) == 4
+    if with_score and args[3].upper() != b"WITHSCORE":
+        raise errors.syntax()
+    value = db.collection(SortedSetValue, args[1])
+    score = None if value is None else value.get(args[2])
+    if value is None or score is None:
+        return NULL_ARRAY if with_score else None
+    rank = value.position((score, args[2]))
+    if from_highest:
+        rank = len(value) - 1 - rank
+    return [rank, score] if with_score else rank
+
+
+@command(
+    "ZRANK",
+    arity=-3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="sorted-set",
+    since="2.0.0",
+    summary="Tell how many members come before one",
+    complexity="O(log(N))",
+    syntax="key member [WITHSCORE@7.2.0]",
+    history=("7.2.0 Takes `WITHSCORE`",),
+)
+def zrank(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _rank(db, args, "zrank", from_highest=False)
+
+
+@command(
+    "ZREVRANK",
+    arity=-3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="sorted-set",
+    since="2.0.0",
+    summary="Tell how many members come behind one",
+    complexity="O(log(N))",
+    syntax="key member [WITHSCORE@7.2.0]",
+    history=("7.2.0 Takes `WITHSCORE`",),
+)
+def zrevrank(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _rank(db, args, "zrevrank", from_highest=True)
+
+
+# --- the lowest and the highest score ---
+
+
+def pop(db: Db, key: bytes, count: int, *, highest: bool) -> list[tuple[bytes, float]]:
+    """Takes up to `count` members, the lowest first, or from the highest on; none if the key is absent.
+
+    Raises RespError (WRONGTYPE).
+    """
+    value = db.collection(SortedSetValue, key)
+    if value is None or not count:
+        return []
+    if highest:
+        found = value.take(max(0, len(value) - count), count, Meter())
+        found.reverse()
+    else:
+        found = value.take(0, count, Meter())
+    notify_removal(db, SortedSetValue, b"zpopmax" if highest else b"zpopmin", key)
+    return found
+
+
+def _pop(db: Db, args: list[bytes], *, highest: bool) -> Reply:
+    if len(args) > 3:
+        raise errors.syntax()
+    if len(args) == 3:
+        count = at_least(0, args[2], "value is out of range, must be positive")
+        return Pairs(pop(db, args[1], count, highest=highest))
+    return [word for pair in pop(db, args[1], 1, highest=highest) for word in pair]
+
+
+@command(
+    "ZPOPMIN",
+    arity=-2,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW access delete",
+    group="sorted-set",
+    since="5.0.0",
+    summary="Take the members with the lowest scores",
+    complexity="O(log(N)*M) for M members",
+    syntax="key [count:integer]",
+)
+def zpopmin(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _pop(db, args, highest=False)
+
+
+@command(
+    "ZPOPMAX",
+    arity=-2,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW access delete",
+    group="sorted-set",
+    since="5.0.0",
+    summary="Take the members with the highest scores",
+    complexity="O(log(N)*M) for M members",
+    syntax="key [count:integer]",
+)
+def zpopmax(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _pop(db, args, highest=True)
+
+
+def pop_first(db: Db, args: Sequence[bytes]) -> Reply:
+    """ZMPOP from the number of its keys on: takes from the first sorted set that there is."""
+    keys_count = at_least(1, args[0], "numkeys should be greater than 0")
+    if keys_count + 1 >= len(args):
+        raise errors.syntax()
+    side, options = args[keys_count + 1].upper(), args[keys_count + 2 :]
+    if side not in (b"MIN", b"MAX"):
+        raise errors.syntax()
+    count = 1
+    if options:
+        if len(options) < 2 or options[0].upper() != b"COUNT":
+            raise errors.syntax()
+        count = at_least(1, options[1], "count should be greater than 0")
+        if len(options) > 2:
+            raise errors.syntax()
+    for key in args[1 : keys_count + 1]:
+        found = pop(db, key, count, highest=side == b"MAX")
+        if found:
+            return [key, list(map(list, found))]
+    return NULL_ARRAY
+
+
+@command(
+    "ZMPOP",
+    arity=-4,
+    flags="write movablekeys",
+    key_specs=(counted_keys(1, "RW access delete"),),
+    group="sorted-set",
+    since="7.0.0",
+    summary="Take members from the first sorted set that there is",
+    complexity="O(K) + O(M*log(N)) for K keys and M members",
+    syntax="numkeys:integer key... (where: MIN | MAX) [COUNT count:integer]",
+)
+def zmpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return pop_first(db, args[1:])
+
+
+# --- some members at a time ---
+
+
+@command(
+    "ZRANDMEMBER",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="sorted-set",
+    since="6.2.0",
+    summary="Pick members at random",
+    complexity="O(N) for N members",
+    tips="nondeterministic_output",
+    syntax="key [options: count:integer [WITHSCORES]]",
+)
+def zrandmember(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return random_members(db, SortedSetValue, args, ctx, b"WITHSCORES")
+
+
+@command(
+    "ZSCAN",
+    arity=-3,
+    flags="readonly",
+    keys=(1, 1, 1),
+    access="RO access",
+    group="sorted-set",
+    since="2.8.0",
+    summary="Walk through a sorted set, some members at a time",
+    complexity="O(1) for a call, O(N) to walk through N members",
+    tips="nondeterministic_output",
+    syntax="key cursor:integer [MATCH pattern] [COUNT count:integer] [NOSCORES@8.1.0]",
+)
+def zscan(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    cursor, found = scan_members(db, SortedSetValue, args)
+    return [cursor, [word for member, *scores in found for word in (member, *[b"%.17g" % score for score in scores])]]

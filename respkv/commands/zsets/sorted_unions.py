@@ -1,0 +1,287 @@
+"""ZUNION, ZINTER, ZDIFF and their like: several sorted sets, or sets, whose members have the score 1."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import islice
+from math import isnan
+from typing import Final, NamedTuple
+
+from respkv import errors
+from respkv.commands.core.args import at_least, double, integer
+from respkv.commands.core.context import Context
+from respkv.commands.core.results import store
+from respkv.commands.core.table import KeySpec, command, counted_keys
+from respkv.keyspace.collections.sets import SetValue
+from respkv.keyspace.collections.sorted_sets import SortedSetValue
+from respkv.keyspace.db import Db
+from respkv.reply import Pairs, Reply, RespError
+
+Source = SetValue | SortedSetValue
+Aggregate = Callable[[float, float], float]
+Scores = dict[bytes, float]
+
+_SOURCES_UNCHECKED: Final = 16
+"""With more sources than this, the lookups for one member are worth a check for suspension."""
+
+
+def _number(value: float) -> float:
+    return 0.0 if isnan(value) else value
+
+
+def _sum(one: float, other: float) -> float:
+    return _number(one + other)
+
+
+_AGGREGATES: Final[dict[bytes, Aggregate]] = {b"SUM": _sum, b"MIN": min, b"MAX": max, b"COUNT": _sum}
+
+
+class _Asked(NamedTuple):
+    """`sources` with their `weights`, in the order of the keys; None for those that are absent. `counts`: the weights
+    alone are added, whatever the scores."""
+
+    sources: list[Source | None]
+    weights: list[float]
+    aggregate: Aggregate
+    counts: bool
+    with_scores: bool
+
+    def weighed(self, score: float, weight: float) -> float:
+        """Not a number for infinity times zero: ZINTER adds that as it is, where it is not the first."""
+        return weight if self.counts else score * weight
+
+
+def _sources(db: Db, args: Sequence[bytes], at: int, name: str) -> tuple[list[Source | None], Sequence[bytes]]:
+    """What the keys hold, of which the number stands at `at`, and the words behind them. Raises RespError."""
+    count = integer(args[at])
+    if count < 1:
+        raise errors.generic(f"at least 1 input key is needed for '{name}' command")
+    end = at + 1 + count
+    if end > len(args):
+        raise errors.syntax()
+    return [_source(db, key) for key in args[at + 1 : end]], args[end:]
+
+
+def _source(db: Db, key: bytes) -> Source | None:
+    value = db.any_collection(key)
+    if isinstance(value, SetValue | SortedSetValue):
+        return value
+    if db.exists(key):
+        raise errors.wrong_type()
+    return None
+
+
+def _asked(db: Db, args: Sequence[bytes], at: int, name: str) -> _Asked:
+    """The sources, and the options of ZUNION, or of those that have fewer. Raises RespError."""
+    sources, words = _sources(db, args, at, name)
+    weights, aggregate, with_scores = [1.0] * len(sources), b"SUM", False
+    weighs, stores = not name.startswith("zdiff"), at == 2
+    following = iter(words)
+    for word in following:
+        option = word.upper()
+        if option == b"WEIGHTS" and weighs:
+            weights = _weights(list(islice(following, len(sources))), len(sources))
+        elif option == b"AGGREGATE" and weighs:
+            aggregate = next(following, b"").upper()
+            if aggregate not in _AGGREGATES:
+                raise errors.syntax()
+        elif option == b"WITHSCORES" and not stores:
+            with_scores = True
+        else:
+            raise errors.syntax()
+    return _Asked(sources, weights, _AGGREGATES[aggregate], aggregate == b"COUNT", with_scores)
+
+
+def _weights(words: list[bytes], count: int) -> list[float]:
+    if len(words) < count:
+        raise errors.syntax()
+    try:
+        return list(map(double, words))
+    except RespError:
+        raise errors.generic("weight value is not a float") from None
+
+
+def _present(asked: _Asked) -> list[tuple[Source, float]]:
+    """The sources that there are, with their weights; the smallest first, as sums depend on the order."""
+    pairs = zip(asked.sources, asked.weights, strict=True)
+    return sorted(((source, weight) for source, weight in pairs if source is not None), key=lambda pair: len(pair[0]))
+
+
+def _union(db: Db, asked: _Asked) -> Scores:
+    found: Scores = {}
+    for source, weight in _present(asked):
+        db.suspender.check()
+        for member, score in source.items():
+            own = _number(asked.weighed(score, weight))
+            found[member] = asked.aggregate(found[member], own) if member in found else own
+    return found
+
+
+def _intersection(db: Db, asked: _Asked) -> Scores:
+    present, found = _present(asked), Scores()
+    if len(present) < len(asked.sources):
+        return found
+    (first, first_weight), *others = present
+    for member, first_score in first.items():
+        total = _number(asked.weighed(first_score, first_weight))
+        if len(others) > _SOURCES_UNCHECKED:
+            db.suspender.check()
+        for source, weight in others:
+            score = source.get(member)
+            if score is None:
+                break
+            total = asked.aggregate(total, asked.weighed(score, weight))
+        else:
+            found[member] = total
+    return found
+
+
+def _difference(db: Db, asked: _Asked) -> Scores:
+    """The members of the first source that no other one has."""
+    first, *others = asked.sources
+    found = Scores(() if first is None else first.items())
+    if isinstance(first, SetValue):
+        found = dict.fromkeys(found, 1.0)
+    for source in others:
+        db.suspender.check()
+        if source is not None:
+            for member in list(filter(source.__contains__, found)) if len(source) > len(found) else source.fields():
+                found.pop(member, None)
+    return found
+
+
+def _reply(asked: _Asked, found: Scores) -> Reply:
+    ordered = sorted(found.items(), key=lambda item: (item[1], item[0]))
+    return Pairs(ordered) if asked.with_scores else [member for member, _ in ordered]
+
+
+_KEYS: Final = (counted_keys(1, "RO access"),)
+_STORED_KEYS: Final = (KeySpec(1, 0, 1, ("OW", "update")), counted_keys(2, "RO access"))
+_WEIGHED: Final = "[WEIGHTS weight:integer...] [AGGREGATE (aggregate: SUM | MIN | MAX | COUNT@8.8.0)]"
+_SYNTAX: Final = f"numkeys:integer key... {_WEIGHED} [WITHSCORES]"
+_STORE_SYNTAX: Final = f"destination:key numkeys:integer key#1... {_WEIGHED}"
+_UNION: Final = "O(N)+O(M*log(M)) for N members in all, M of them in the result"
+_INTERSECTION: Final = "O(N*K)+O(M*log(M)) for K sets of which the smallest has N members, and M in the result"
+_DIFFERENCE: Final = "O(L + (N-K)log(N)) for L members in all, N of them in the first set and K in the result"
+
+
+@command(
+    "ZUNION",
+    arity=-3,
+    flags="readonly movablekeys",
+    key_specs=_KEYS,
+    group="sorted-set",
+    since="6.2.0",
+    summary="Read the members of several sorted sets",
+    complexity=_UNION,
+    syntax=_SYNTAX,
+)
+def zunion(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    asked = _asked(db, args, 1, "zunion")
+    return _reply(asked, _union(db, asked))
+
+
+@command(
+    "ZUNIONSTORE",
+    arity=-4,
+    flags="write denyoom movablekeys",
+    keys=(1, 1, 1),
+    key_specs=_STORED_KEYS,
+    group="sorted-set",
+    since="2.0.0",
+    summary="Store the members of several sorted sets as one",
+    complexity=_UNION,
+    syntax=_STORE_SYNTAX,
+)
+def zunionstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return store(db, SortedSetValue, b"zunionstore", args[1], _union(db, _asked(db, args, 2, "zunionstore")))
+
+
+@command(
+    "ZINTER",
+    arity=-3,
+    flags="readonly movablekeys",
+    key_specs=_KEYS,
+    group="sorted-set",
+    since="6.2.0",
+    summary="Read what several sorted sets have in common",
+    complexity=_INTERSECTION,
+    syntax=_SYNTAX,
+)
+def zinter(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    asked = _asked(db, args, 1, "zinter")
+    return _reply(asked, _intersection(db, asked))
+
+
+@command(
+    "ZINTERSTORE",
+    arity=-4,
+    flags="write denyoom movablekeys",
+    keys=(1, 1, 1),
+    key_specs=_STORED_KEYS,
+    group="sorted-set",
+    since="2.0.0",
+    summary="Store what several sorted sets have in common",
+    complexity=_INTERSECTION,
+    syntax=_STORE_SYNTAX,
+)
+def zinterstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return store(db, SortedSetValue, b"zinterstore", args[1], _intersection(db, _asked(db, args, 2, "zinterstore")))
+
+
+@command(
+    "ZINTERCARD",
+    arity=-3,
+    flags="readonly movablekeys",
+    key_specs=_KEYS,
+    group="sorted-set",
+    since="7.0.0",
+    summary="Count what several sorted sets have in common",
+    complexity="O(N*K) for K sets of which the smallest has N members",
+    syntax="numkeys:integer key... [LIMIT limit:integer]",
+)
+def zintercard(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    sources, words = _sources(db, args, 1, "zintercard")
+    limit = 0
+    for at in range(0, len(words), 2):
+        if words[at].upper() != b"LIMIT" or at + 1 == len(words):
+            raise errors.syntax()
+        limit = at_least(0, words[at + 1], "LIMIT can't be negative")
+    present = [source for source in sources if source is not None]
+    if len(present) < len(sources):
+        return 0
+    first, *others = sorted({source.key: source for source in present}.values(), key=len)
+    common = (1 for member in first.fields() if all(member in source for source in others))
+    return sum(islice(common, limit or None))
+
+
+@command(
+    "ZDIFF",
+    arity=-3,
+    flags="readonly movablekeys",
+    key_specs=_KEYS,
+    group="sorted-set",
+    since="6.2.0",
+    summary="Read what the first of several sorted sets has alone",
+    complexity=_DIFFERENCE,
+    syntax="numkeys:integer key... [WITHSCORES]",
+)
+def zdiff(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    asked = _asked(db, args, 1, "zdiff")
+    return _reply(asked, _difference(db, asked))
+
+
+@command(
+    "ZDIFFSTORE",
+    arity=-4,
+    flags="write denyoom movablekeys",
+    keys=(1, 1, 1),
+    key_specs=_STORED_KEYS,
+    group="sorted-set",
+    since="6.2.0",
+    summary="Store what the first of several sorted sets has alone",
+    complexity=_DIFFERENCE,
+    syntax="destination:key numkeys:integer key#1...",
+)
+def zdiffstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return store(db, SortedSetValue, b"zdiffstore", args[1], _difference(db, _asked(db, args, 2, "zdiffstore")))

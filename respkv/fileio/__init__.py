@@ -1,0 +1,1 @@
+"""File access: durable writes, checksums, and readers for binary and text files."""

@@ -1,0 +1,37 @@
+"""Small files that check themselves: eight hexadecimal digits of CRC-32, a space, and JSON."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+import structlog
+
+from respkv.fileio.checksum import crc32
+from respkv.fileio.disk import Disk, replace_file
+
+log = structlog.get_logger()
+
+T = TypeVar("T")
+
+
+def read(path: Path, content_type: type[T]) -> T | None:
+    """None if there is none, or if it does not check."""
+    try:
+        crc, _, content = path.read_bytes().partition(b" ")
+    except FileNotFoundError:
+        return None
+    try:
+        if int(crc, 16) != crc32(content):
+            raise ValueError("it does not check")
+        return msgspec.json.decode(content, type=content_type)
+    except ValueError as error:
+        log.warning("file_not_usable", file=str(path), reason=str(error))
+        return None
+
+
+def write(path: Path, content: Any, disk: Disk, mode: int = 0o600) -> None:
+    """Durable when it returns. Raises OSError."""
+    data = msgspec.json.encode(content)
+    replace_file(path, b"%08x %s" % (crc32(data), data), mode=mode, disk=disk)

@@ -1,0 +1,1 @@
+"""Network building blocks: listeners, TLS and validation of message schemas."""

@@ -1,0 +1,1 @@
+"""The node process: assembles the components, schedules their work, and starts and stops them in order."""

@@ -1,0 +1,117 @@
+"""What a node tells a peer about its data directory, and when two directories cannot belong to one cluster.
+
+A claim travels as the third field of `PING`, which earlier versions ignore. Both ends of a link evaluate the same pair
+of claims with the functions here, so they reach the same verdict.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from enum import StrEnum
+from operator import itemgetter
+
+import msgspec
+
+from respkv.fileio.checksum import crc32
+from respkv.node.manifest import Run
+from respkv.raft.log import ShardLog
+
+
+class Applied(msgspec.Struct, frozen=True):
+    """An outline of the applied entries that a log still holds, which shows a fork that no manifest has recorded.
+
+    Attributes:
+        bounds: index and term of the first and the last entry of each term.
+        checksums: by index, the CRC of the second entry of each term. The first is the same no-op for every leader.
+    """
+
+    bounds: list[tuple[int, int]]
+    checksums: dict[int, int]
+
+    @classmethod
+    def of(cls, shard_log: ShardLog, applied: int) -> Applied:
+        outline = cls([], {})
+        start, end = 0, min(len(shard_log), applied - shard_log.base_index + 1)
+        while start < end:
+            after = bisect_right(shard_log, shard_log[start][2], start, end, key=itemgetter(2))
+            outline.bounds.extend((shard_log[start][1:], shard_log[after - 1][1:]))
+            if start + 1 < after:
+                command, index, _ = shard_log[start + 1]
+                outline.checksums[index] = crc32(command)
+            start = after
+        return outline
+
+    def contradicts(self, other: Applied) -> bool:
+        """Within one history an index has one entry, and the term never falls as the index rises."""
+        terms = [term for _, term in sorted(self.bounds + other.bounds, key=lambda bound: (bound[0], -bound[1]))]
+        differs = any(other.checksums.get(index, crc) != crc for index, crc in self.checksums.items())
+        return differs or terms != sorted(terms)
+
+
+class State(StrEnum):
+    """Whether a directory may take part in the cluster."""
+
+    MEMBER = "member"
+    JOINING = "joining"  # empty, and may join an existing cluster but not found one
+    COPY = "copy"  # written by another node or by a single node; waits to learn whether all nodes have this copy
+    RESTORING = "restoring"  # all nodes have this copy; waits until all of them know that
+
+
+class Claim(msgspec.Struct, frozen=True, kw_only=True):
+    """A node's description of its directory, addressed to one peer.
+
+    Attributes:
+        cluster, directory, runs, restored_from: as in the manifest.
+        life: the id of the journal (`respkv.raft.identity`), which earlier versions exchange too.
+        contents: a digest of the directory id and the ends of the logs; equal for copies of one directory.
+        applied: for each shard, an outline of its applied entries.
+        is_empty: no log has an entry.
+        is_replacement: the directory started empty or was restored, and the peer has not recorded it yet.
+        your_run, your_life: what the sender last recorded of the peer's directory.
+    """
+
+    state: State
+    cluster: str
+    directory: str
+    life: str
+    runs: dict[int, str]
+    restored_from: str
+    contents: str
+    applied: dict[int, Applied]
+    is_empty: bool
+    is_replacement: bool
+    your_run: Run | None
+    your_life: str | None
+
+    @property
+    def takes_part(self) -> bool:
+        return self.state in {State.MEMBER, State.JOINING}
+
+    def has_had(self, run: Run) -> bool:
+        """Whether `run` is a start of this directory. Runs that all peers have moved past are not kept."""
+        is_forgotten = run.number < min(self.runs, default=0)
+        return run.directory == self.directory and (is_forgotten or self.runs.get(run.number) == run.token)
+
+
+def fork(one: Claim, other: Claim) -> str | None:
+    """Why two directories have different histories, without telling which is the right one; None if nothing shows."""
+    if one.cluster and other.cluster and one.cluster != other.cluster:
+        return "they belong to different clusters"
+    for shard in sorted(one.applied.keys() & other.applied.keys()):
+        if one.applied[shard].contradicts(other.applied[shard]):
+            return f"they have applied different entries in shard {shard}"
+    if outdated(one, other) and outdated(other, one):
+        return "each remembers a different directory of the other node"
+    return None
+
+
+def outdated(claim: Claim, witness: Claim) -> str | None:
+    """Why the node that sent `witness` knows that the directory of `claim` is not its node's current one, or None."""
+    run = witness.your_run
+    if run is not None and run.directory == claim.directory:
+        return None if claim.has_had(run) else "is an old copy: the node has run since the copy was made"
+    if claim.is_replacement:
+        return None
+    # An earlier version records only the journal's id, from which the id of an adopted directory is taken.
+    is_known = witness.your_life in {None, claim.life} if run is None else witness.your_life == claim.directory
+    return None if is_known else "is not the directory that the node last ran with"

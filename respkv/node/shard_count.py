@@ -1,0 +1,131 @@
+"""How many shards the cluster has.
+
+| the node's directory has         | number of shards                                                         |
+| -------------------------------- | ------------------------------------------------------------------------ |
+| a file `shards`                  | that in the file; a configuration with another one is refused            |
+| data without it (version 0.1.0)  | the one with which the node holds the shards in its journal; 3 if several |
+| nothing                          | what is configured, else 1                                               |
+
+The file (`respkv.fileio.checkedfile`) holds `{"shards": 3, "agreed": true}`.
+
+On a node with others, that last 1 is a *guess*: the cluster may be older, and this node may have lost its disk. As long
+as it guesses, its replicas rest and promise nothing. More than half of the other nodes with the same map confirm the
+guess. If one has another number, this node begins anew with that, and may keep its journal: a shard has the same
+replicas whatever the number (`respkv.cluster.topology`).
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import structlog
+
+from respkv.cluster.ring import SHARDS_MAX
+from respkv.cluster.topology import Topology
+from respkv.config import Config, ConfigError
+from respkv.fileio import checkedfile
+from respkv.fileio.disk import Disk, is_no_room
+from respkv.raft import journal
+from respkv.raft.identity import was_here
+from respkv.storage.errors import NewerFormat
+
+log = structlog.get_logger()
+
+NAME: Final = "shards"
+RELEASED: Final = 3  # the default of version 0.1.0
+
+
+class _Content(msgspec.Struct, frozen=True):
+    shards: int
+    agreed: bool
+
+
+def refuse_newer(directory: Path) -> None:
+    """Raises NewerFormat for a count of 0, with which a newer version marks a directory that this one must not open."""
+    content = checkedfile.read(directory / NAME, _Content)
+    if content is not None and content.shards == 0:
+        raise NewerFormat(directory / NAME, "2 or later", "1")
+
+
+def settled(config: Config) -> Config:
+    """The configuration with the number of shards from the node's directory. Raises ConfigError if it names another."""
+    cluster = config.cluster
+    said = None if cluster.shards_open else cluster.shards
+    found = _of_data(config, said)
+    if found is None:
+        is_guess = said is None and len(cluster.nodes) > 1
+        return _with_shards(config, cluster.shards, is_guess=is_guess)
+    if said not in (None, found):
+        raise ConfigError(
+            "cluster.shards",
+            f"{config.dir} has the data of a cluster of {found}, not {said}, and that never changes: set it to {found}"
+            " or leave it out; for another number begin a new cluster in another directory",
+        )
+    return _with_shards(config, found, is_guess=False)
+
+
+def _with_shards(config: Config, shards: int, *, is_guess: bool) -> Config:
+    return dataclasses.replace(config, cluster=dataclasses.replace(config.cluster, shards=shards, shards_open=is_guess))
+
+
+def _of_data(config: Config, said: int | None) -> int | None:
+    """The number that the directory's data have; None if there are none, or it was a guess."""
+    content = checkedfile.read(config.dir / NAME, _Content)
+    if content is not None:
+        return content.shards if content.agreed else None
+    directory = config.dir / "journal"
+    if not was_here(directory) and not any(config.dir.glob("shard-*")):
+        return None
+    _, held = journal.check(directory)
+    if held:
+        for number in (said or RELEASED, *range(1, SHARDS_MAX + 1)):
+            shards = Topology.from_config(_with_shards(config, number, is_guess=False)).shards_of(config.node)
+            if {shard.id for shard in shards} == set(held):
+                return number
+    return said or RELEASED  # whoever opens the data reports what is wrong with them
+
+
+def keep(config: Config, disk: Disk) -> None:
+    """Writes the number of a settled configuration to the directory. Raises OSError."""
+    file, content = config.dir / NAME, _Content(config.cluster.shards, not config.cluster.shards_open)
+    before = checkedfile.read(file, _Content)
+    if before == content:
+        return
+    try:
+        checkedfile.write(file, content, disk)
+    except OSError as error:
+        if before is not None or not was_here(config.dir / "journal") or not is_no_room(error):
+            raise
+        log.warning("shards_file_not_written", reason=error.strerror)  # the data will tell
+
+
+class Guess:
+    """The number of shards that this node runs with. While it `is_open`, it may be wrong: nothing may be promised."""
+
+    def __init__(self, config: Config, topology: Topology, disk: Disk) -> None:
+        self.is_open = config.cluster.shards_open
+        self._file = config.dir / NAME
+        self._topology = topology
+        self._disk = disk
+        self._same: set[str] = set()
+
+    def confirm(self, peer: str) -> None:
+        """Node `peer` has the same map. Raises OSError."""
+        self._same.add(peer)
+        others = len(self._topology.nodes) - 1
+        if self.is_open and len(self._same) > others // 2:
+            checkedfile.write(self._file, _Content(len(self._topology.shards), agreed=True), self._disk)
+            self.is_open = False
+
+    def correct(self, fingerprint: str) -> bool:
+        """A node of this cluster has the map of this fingerprint. Returns whether this node has taken over its number,
+        and has to begin anew. Raises OSError."""
+        number = self._topology.shards_in(fingerprint) if self.is_open else None
+        if number is None:
+            return False
+        checkedfile.write(self._file, _Content(number, agreed=True), self._disk)
+        log.info("shards_learned", shards=number, guessed=len(self._topology.shards))
+        return True

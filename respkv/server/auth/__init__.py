@@ -1,0 +1,1 @@
+"""Authentication and authorization of clients: users, permissions and renamed commands."""

@@ -1,0 +1,95 @@
+"""The Prometheus endpoint: reads plain numbers where they are, when somebody asks.
+
+The server counts in plain ints. A metric here is a name and a callable that returns the number (or one number per
+combination of label values) at scrape time; nothing is paid for it otherwise. Scrapes run in a thread of their own, so
+a callable must only read, and should copy a dict that the loop may grow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from threading import Thread
+from typing import TYPE_CHECKING, Literal
+from wsgiref.simple_server import WSGIServer
+
+from prometheus_client import CollectorRegistry, make_wsgi_app, start_http_server
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from respkv.net.listener import open_each
+from respkv.server.metrics.histogram import Histogram
+
+if TYPE_CHECKING:
+    from wsgiref.types import WSGIApplication
+
+Number = int | float
+Labelled = Mapping[tuple[str, ...], Number]  # label values -> number
+
+
+class Metrics(Collector):
+    """The metrics of one node; all names begin with `respkv_`."""
+
+    def __init__(self) -> None:
+        self._read: list[Callable[[], Metric]] = []
+
+    def register(
+        self,
+        name: str,
+        about: str,
+        read: Callable[[], Number | Labelled],
+        *,
+        kind: Literal["counter", "gauge"] = "gauge",
+        labels: tuple[str, ...] = (),
+    ) -> None:
+        """Adds `respkv_<name>`. With `labels`, `read` returns a mapping from label values to numbers."""
+        family = CounterMetricFamily if kind == "counter" else GaugeMetricFamily
+
+        def collect() -> Metric:
+            value = read()
+            metric = family(f"respkv_{name}", about, labels=labels)
+            for values, number in value.items() if isinstance(value, Mapping) else (((), value),):
+                metric.add_metric(values, number)
+            return metric
+
+        self._read.append(collect)
+
+    def register_histogram(self, name: str, about: str, histogram: Histogram) -> None:
+        """Adds `respkv_<name>` (in seconds)."""
+
+        def collect() -> Metric:
+            return HistogramMetricFamily(
+                f"respkv_{name}", about, buckets=histogram.buckets(), sum_value=histogram.sum_seconds
+            )
+
+        self._read.append(collect)
+
+    def collect(self) -> Iterator[Metric]:
+        for read in self._read:
+            yield read()
+
+    async def serve(
+        self,
+        port: int,
+        addresses: Sequence[str],
+        around: Callable[[WSGIApplication], WSGIApplication] = lambda metrics: metrics,
+    ) -> Callable[[], None]:
+        """Serves `http://address:port/metrics` from a thread, at the first of `addresses`; returns what stops it.
+        `around` may answer other paths.
+
+        Raises ConfigError.
+        """
+        registry = CollectorRegistry(auto_describe=False)
+        registry.register(self)
+
+        async def open_at(address: str) -> tuple[WSGIServer, Thread]:
+            return start_http_server(port, address, registry)
+
+        [(server, thread)] = await open_each(addresses, port, "metrics-port", open_at, first=True)
+        server.set_app(around(make_wsgi_app(registry)))
+
+        def stop() -> None:
+            server.shutdown()
+            server.server_close()
+            thread.join()
+
+        return stop

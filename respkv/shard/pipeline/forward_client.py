@@ -1,0 +1,148 @@
+"""To the leader's node: what clients of another node write and read, and the replies that come back.
+
+A batch goes there as one message, and so do all reads of a loop turn. A batch names the term that it is meant for and
+is refused in any other: after a refusal no later batch of the same term can overtake it. `respkv.shard.pipeline.forward_server` is the
+other side.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from typing import Any
+
+from respkv import errors
+from respkv.cluster.frames import Parts
+from respkv.commands.core.table import Growth
+from respkv.reply import RespError
+from respkv.shard.pipeline.admission import growth_of_runs, reduce
+from respkv.shard.pipeline.batcher import ClientBatch, Gathering
+from respkv.shard.pipeline.inflight import Outcomes
+from respkv.shard.pipeline.leader_hint import Leadership
+from respkv.shard.pipeline.reads import Reads
+from respkv.shard.protocol.large_values import hand_out
+from respkv.shard.protocol.messages import APPLIED, FORWARD, FORWARD_LONG, REFUSED, require_count
+from respkv.shard.protocol.runs import encode_runs
+from respkv.shard.state.scripts import runs_scripts
+
+SCRIPTS_MAX = 50  # in one message
+
+
+class Forwarding:
+    """Sends what has gathered on this node, with the reads that wait."""
+
+    def __init__(
+        self,
+        shard: int,
+        gathering: Gathering,
+        outcomes: Outcomes,
+        reads: Reads,
+        leadership: Leadership,
+        *,
+        send: Callable[[str, Any], bool],
+    ) -> None:
+        self._shard = shard
+        self._gathering = gathering
+        self._outcomes = outcomes
+        self._reads = reads
+        self._leadership = leadership
+        self._send = send
+        self._request = random.getrandbits(48)
+        self._leader_is_full = False  # it has refused what adds data, and taken none since
+
+    def forward_all(self, node: str) -> None:
+        """Sends what may leave now, unless this `node` is the leader's."""
+        leader = self._leadership.leader()
+        if leader is None or leader[0] == node:
+            return
+        name, term = leader
+        while (self._gathering.callers or self._outcomes.queue) and self._may_forward(term):
+            if not self._forward_batch(name, term):
+                return
+        if self._reads:
+            self._request += 1
+            if not self._reads.forward(name, term, self._request):
+                self._leadership.no_leader_at(name)
+
+    def _may_forward(self, term: int) -> bool:
+        """One batch at a time goes to a leader that is full: what it leaves of one must not be overtaken."""
+        under_way = sum([batch.holds_up for batch in self._outcomes.forwards.values()])
+        if under_way and self._leader_is_full:
+            return False
+        return self._outcomes.have_room(term, under_way, self._gathering.size)
+
+    def _forward_batch(self, name: str, term: int) -> bool:
+        outcomes = self._outcomes
+        outcomes.close(self._gathering)
+        batch = outcomes.queue[0]
+        self._send_few_scripts(batch)
+        self._reads.join_those_of(batch)
+        self._request += 1
+        message: tuple[Any, ...] = (FORWARD, self._shard, self._request, term, encode_runs(batch.encoded_runs))
+        if batch.body:
+            message = (FORWARD_LONG, *message[1:], Parts(batch.body))
+        if not self._send(name, message):
+            self._leadership.no_leader_at(name)
+            return False
+        del outcomes.queue[0]
+        batch.term, batch.target = term, name
+        batch.only_target_knows = not self._leadership.has_replica
+        outcomes.forwards[self._request] = batch
+        return True
+
+    def _send_few_scripts(self, batch: ClientBatch) -> None:
+        """The leader cannot divide what it gets, and does nothing else meanwhile."""
+        if len(batch.sinks) > SCRIPTS_MAX and batch.is_divisible:
+            commands = [args for run in batch.runs for args in run.commands]
+            places = [place for place, args in enumerate(commands) if runs_scripts(args)]
+            if len(places) > SCRIPTS_MAX:
+                deadline = batch.deadline + self._gathering.timeout_s
+                self._outcomes.queue.insert(1, batch.cut(places[SCRIPTS_MAX], deadline))
+
+    def on_forwarded(self, request: int, status: int, content: Any, parts: list[bytes] | None = None) -> None:
+        """The answer to `request`. Raises BadMessage: nothing has changed."""
+        outcomes = self._outcomes
+        if parts:
+            hand_out(content, parts)
+        batch = outcomes.forwards.get(request)
+        if batch is None:
+            return
+        if status == APPLIED:
+            require_count(content, len(batch.sinks))
+        del outcomes.forwards[request]
+        if status != REFUSED:
+            outcomes.forbid_retries_before(batch)
+        if status == APPLIED:
+            if self._leader_is_full:
+                self._leader_is_full = growth_of_runs(batch.runs) is not Growth.ADDS
+            outcomes.settle(batch, content)
+        elif status == REFUSED:
+            self._leadership.refused(batch.target, content)
+            outcomes.requeue([batch])
+        else:
+            self._on_failed(batch, content)
+
+    def on_later(self, request: int, value_bytes: int) -> None:
+        """The answer takes its time."""
+        batch = self._outcomes.forwards.get(request)
+        if batch is not None:
+            batch.deadline = self._gathering.later(batch.deadline, value_bytes)
+            batch.takes_long = True
+
+    def _on_failed(self, batch: ClientBatch, error: RespError) -> None:
+        """The leader has taken nothing of `batch`. If its disk is full, it may take the batch without the commands that
+        need most room, unless a later batch is under way."""
+        if errors.is_misconf(error):
+            self._leader_is_full = True
+            if not self._outcomes.forwards and reduce(batch, error):
+                self._outcomes.requeue([batch])
+                return
+        self._outcomes.fail(batch, error)
+
+    def link_lost(self, peer: str) -> None:
+        """What node `peer` was asked may or may not have been done."""
+        self._reads.link_lost(peer)
+        for batch in self._outcomes.forwards.values():
+            batch.link_lost = batch.link_lost or batch.target == peer
+        self._outcomes.fail_unknowable()
+        self._leadership.no_leader_at(peer)

@@ -1,0 +1,391 @@
+"""On the leader: has batches of all nodes run together, and proposes what they have written as one entry.
+
+Commands are run only when the whole log is applied; what comes meanwhile gathers. A run that takes long is suspended at
+the end of the turn and resumed in the next one (`respkv.keyspace.suspension`): others are served meanwhile, and read
+the state as it was before.
+
+Plain SETs need no run: up to three entries of them may follow each other, each as full as those before it. Writes also
+gather while clients are still sending (`respkv.shard.pipeline.pace`).
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from respkv import errors
+from respkv.commands.core.table import Growth
+from respkv.keyspace.changes import Changes
+from respkv.raft.group import Group
+from respkv.reply import RespError
+from respkv.shard.pipeline.admission import Refusal
+from respkv.shard.pipeline.batcher import LONG_BYTES_PER_S, ClientBatch, replace_command
+from respkv.shard.pipeline.inflight import Proposal
+from respkv.shard.pipeline.pace import Pace
+from respkv.shard.protocol.entry import Origin, columns_of, encode_entry, encode_replies, written
+from respkv.shard.protocol.large_values import LONG_BYTES, in_pieces
+from respkv.shard.protocol.operations import REFUSED_OP
+from respkv.shard.protocol.runs import Ops
+from respkv.shard.state.executor import DamagedCommand, EndedCommand, Result
+from respkv.shard.state.machine import Machine
+from respkv.shard.state.reply_budget import RunBudget
+from respkv.storage.batch import Columns
+from respkv.storage.errors import Damaged
+
+if TYPE_CHECKING:
+    from respkv.shard.handle import Proposer
+
+ENTRY_BYTES_MAX = 16 << 20  # an entry is full with so many; one client's read may go beyond it
+PATIENCE_S = 5  # for which a long command, or what is done with its reply, may hold up the loop
+TELL_AFTER_S = 0.1  # other nodes are told that a run takes long, and again each second
+HELD_BYTES_MAX = 64 << 10  # what is longer is worth an entry
+
+
+def _propose_changes(group: Group, now_ms: int, origins: list[Origin], changes: Changes) -> tuple[int, Columns | None]:
+    """Proposes what a run has written. Returns the entry's index, and its records if they are not long."""
+    if changes.value_bytes <= LONG_BYTES:
+        columns = changes.batch.columns()
+        return group.propose(encode_entry(now_ms, origins, [written(columns)])), columns
+    columns, body = in_pieces(*changes.batch.in_parts())
+    return group.propose_long(body, encode_entry(now_ms, origins, [written(columns)])[1:]), None
+
+
+def _may_stop(batches: list[ClientBatch], count: int) -> bool:
+    """Whether a run of `batches` may end behind the first `count` commands. Not behind the last one."""
+    if count == sum(len(batch.sinks) for batch in batches):
+        return False
+    for batch in batches:
+        if count <= len(batch.sinks):
+            return batch.is_divisible or (count == len(batch.sinks) and type(batch.runs[-1]) is Ops)
+        count -= len(batch.sinks)
+    return False
+
+
+class Leading:
+    """What a replica's proposer does while it leads. `proposed`: how many entries there were."""
+
+    def __init__(self, proposer: Proposer, group: Group, pace: Pace) -> None:
+        self.proposed = 0
+        self._proposer = proposer
+        self._group = group
+        self._pace = pace
+        self._outcomes = proposer.outcomes
+        self._reads = proposer.reads
+        self._led_in = -1  # the term in which this node leads
+        self._answered = 0  # the last entry that was answered and is not applied
+        self._is_damaged = False  # a record that the next commands need is damaged here: another node is to lead
+        self._running: list[ClientBatch] = []  # the batches of the run that is suspended
+        self._tell_at = 0.0  # when other nodes are told next that it goes on
+
+    def pump(self) -> bool:
+        """Proposes what was gathered, and serves reads, once per loop turn. False if another node leads."""
+        group, proposer, outcomes, reads = self._group, self._proposer, self._outcomes, self._reads
+        self._follow_role()
+        if not group.leader:
+            return False
+        if self._running and not self._resume():
+            reads.serve(group)
+            group.feed()
+            return True
+        if proposer.callers and not (outcomes.proposals or reads) and self._waits():
+            return True  # there is nothing else to do
+        group.move_commit()
+        if not self._answer():
+            group.apply_committed()
+        if reads:
+            reads.serve(group)
+        if (proposer.callers or outcomes.queue) and group.transferring is None and self._may_propose():
+            outcomes.close(proposer)
+            self._propose()
+        group.feed()
+        return True
+
+    @property
+    def _machine(self) -> Machine:
+        assert self._proposer.applying.machine is not None
+        return self._proposer.applying.machine
+
+    @property
+    def _reader(self) -> Machine:
+        """The machine that serves reads and has the current settings while a run is suspended."""
+        assert self._proposer.machine is not None
+        return self._proposer.machine
+
+    def _follow_role(self) -> None:
+        """Lets go of what belongs to an earlier role or term."""
+        group = self._group
+        leads_in = group.term if group.leader else -1
+        if leads_in == self._led_in:
+            return
+        self._led_in, self._is_damaged = leads_in, False
+        self.abandon_run()
+        self._outcomes.refuse_stale(leads_in)
+        if group.leader:
+            self._reads.recall()
+        self._machine.let_go()
+
+    def _answer(self) -> bool:
+        """Answers committed entries before they are applied, which is left to `apply_answered`. False if it may not:
+        somebody waits to read, to run commands, or to hear of what is written."""
+        if self._reads or self._machine.db.observer is not None or self._has_commands:
+            return False
+        group, proposals = self._group, self._outcomes.proposals
+        answered = range(max(group.applied, self._answered) + 1, group.commit + 1)
+        for index in answered:
+            proposal = proposals.get(index)
+            if proposal is None or proposal.term != group.term or proposal.columns is None:
+                return False
+        if answered:
+            self._answered = group.commit
+            group.promise(group.commit)
+            for index in answered:
+                self._outcomes.settle_proposal(proposals[index])
+        return True
+
+    @property
+    def _has_commands(self) -> bool:
+        """Whether anything waits here that has to be run."""
+        return self._proposer.has_commands or any(not batch.is_plain for batch in self._outcomes.queue)
+
+    def answer_durable(self) -> None:
+        """On a node without others: answers what its disk has got since `pump`, in the same turn."""
+        group = self._group
+        if group.leader and not self._proposer.is_replicated:
+            group.move_commit()
+            if not self._answer():
+                group.apply_committed()
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether a run takes long, and `pump` goes on with it."""
+        return bool(self._running)
+
+    @property
+    def is_idle(self) -> bool:
+        """On a node without others: whether nothing waits for another turn."""
+        group = self._group
+        if not group.leader or self._proposer.is_replicated or group.appending or self._running:
+            return False
+        if self._proposer.callers or self._outcomes.queue or self._reads:
+            return False
+        return group.commit == max(group.applied, self._answered)
+
+    def apply_answered(self) -> None:
+        """Applies what was answered, and on a follower what is committed. To be called at the end of the turn, when the
+        answers have left and before another command is run."""
+        answered, self._answered = self._answered, 0
+        group = self._group
+        if not group.leader:
+            group.apply_committed()
+        while group.applied < answered:
+            group.apply_committed()
+        if answered and (self._proposer.callers or self._outcomes.queue):
+            self._proposer.wake()
+
+    def _may_propose(self) -> bool:
+        group = self._group
+        under_way = sum(index > self._answered for index in self._outcomes.proposals)
+        has_room = not group.appending and self._outcomes.have_room(group.term, under_way, self._proposer.size)
+        if not has_room or self._waits():
+            return False
+        return not (self._has_commands or self._reads) or self._may_run
+
+    @property
+    def _may_run(self) -> bool:
+        group = self._group
+        return group.readable and group.applied == group.log.last_index and not self._is_damaged
+
+    def _waits(self) -> bool:
+        """Whether what was gathered here is left for the next turn."""
+        if not self._pace.holds or self._outcomes.queue or self._proposer.size >= HELD_BYTES_MAX:
+            return False
+        self._proposer.wake()
+        return True
+
+    def _take(self) -> list[ClientBatch]:
+        """The next batches for one entry."""
+        queue, size, count = self._outcomes.queue, 0, 0
+        while count < len(queue) and (size < ENTRY_BYTES_MAX or count == 0):
+            size += queue[count].size
+            count += 1
+        batches, self._outcomes.queue = queue[:count], queue[count:]
+        return batches
+
+    def _propose(self) -> None:
+        """Makes an entry of what waits."""
+        group, batches = self._group, self._take()
+        if self._reads:
+            batches.insert(0, self._reads.as_batch())
+        needs_run = any(not batch.is_plain or self._is_awaited(batch) for batch in batches)
+        if needs_run and not self._may_run:
+            self._outcomes.queue = batches + self._outcomes.queue
+            return
+        now_ms = self._machine.stamp_ms()
+        if not needs_run:
+            columns = columns_of([run for batch in batches for run in batch.runs])
+            writes = [wire for batch in batches for wire in batch.encoded_runs]
+            index = group.propose(encode_entry(now_ms, self._origins(batches), writes))
+            self._proposed(index, now_ms, batches, columns, None)
+        elif not self._machine.suspender.begin(partial(self._run_and_propose, now_ms, batches)):
+            self._running = batches
+            self._tell_at = self._proposer.now() + TELL_AFTER_S
+            self._group.elections.ask_patience(PATIENCE_S)
+            self._proposer.read_from(self._machine.reader())
+            self._on_suspended()
+
+    def _on_suspended(self) -> None:
+        """Shows the script that is running now to SCRIPT KILL and FUNCTION STATS; a run may hold several."""
+        self._reader.scripts.running = self._machine.scripts.running
+        self._proposer.wake()
+
+    def _is_awaited(self, batch: ClientBatch) -> bool:
+        """Whether plain SETs write a key for which somebody waits: XREADGROUP is to hear that its stream is gone."""
+        awaited = self._machine.lines.of_key.keys()
+        return bool(awaited) and not all(awaited.isdisjoint(run.keys) for run in batch.runs)
+
+    def _run_and_propose(self, now_ms: int, batches: list[ClientBatch]) -> None:
+        result = self._run(now_ms, batches)
+        if result is None:
+            return
+        origins = self._origins(batches)
+        origins += [Origin(node, -number, encode_replies([reply])) for (node, number), reply in result.served]
+        try:
+            index, columns = _propose_changes(self._group, now_ms, origins, result.changes)
+        except Damaged:  # a string changed in part has to be read whole: in the next run its command meets that
+            self._machine.discard_run()
+            self._machine.db.patches = False
+            self._outcomes.queue = batches + self._outcomes.queue
+            self._proposer.wake()
+            return
+        self._proposed(index, now_ms, batches, columns, result)
+        if columns is None:  # it goes into the log piece by piece
+            seconds = self._proposer.timeout_s + result.changes.value_bytes / LONG_BYTES_PER_S
+            self._outcomes.postpone(self._proposer.now() + seconds)
+
+    def _proposed(
+        self, index: int, now_ms: int, batches: list[ClientBatch], columns: Columns | None, result: Result | None
+    ) -> None:
+        for batch in batches:
+            batch.term = self._group.term
+        self._outcomes.proposals[index] = Proposal(self._group.term, now_ms, batches, columns, result)
+        self.proposed += 1
+
+    def _resume(self) -> bool:
+        """Goes on with the run that is suspended, and returns whether it has come to its end."""
+        if not self._machine.suspender.resume():
+            self._on_suspended()
+            return False
+        self._end_run()
+        self._outcomes.postpone(self._proposer.now() + self._proposer.timeout_s)
+        return True
+
+    def tick(self) -> None:
+        """While a run is suspended: whoever waits for it, or behind it, is to be patient, or is refused."""
+        proposer, now = self._proposer, self._proposer.now()
+        if not self._running:
+            return
+        script, busy_s = self._machine.scripts.running, self._reader.scripts.busy_s
+        if script is not None and 0 < busy_s <= script.seconds:
+            proposer.refuse("shard", Refusal(script.busy(), Growth.NONE))
+            self._outcomes.close(proposer)
+            self._outcomes.fail_queue(script.busy())
+        proposer.keep_gathering()
+        self._outcomes.postpone(now + proposer.timeout_s)
+        if now >= self._tell_at:
+            self._tell_at = now + 1
+            self._group.elections.ask_patience(PATIENCE_S)
+            for caller in {caller for batch in self._running + self._outcomes.queue for caller in batch.callers}:
+                caller.postpone()
+
+    def _end_run(self) -> None:
+        """The shard's machine is read from again."""
+        self._running = []
+        self._machine.take_over(self._reader)
+        self._proposer.read_from(self._machine)
+        self._proposer.refuse("shard", None)
+
+    def abandon_run(self) -> None:
+        """The run that is suspended is not to go on here: its commands wait again, for whoever leads."""
+        if not self._running:
+            return
+        batches = self._running
+        self._machine.suspender.abandon()
+        self._machine.discard_run()  # it may have been suspended after its last command, while encoding replies
+        self._end_run()
+        self._outcomes.leader_lost(batches)
+
+    def _run(self, now_ms: int, batches: list[ClientBatch]) -> Result | None:
+        """Runs the commands of `batches` and gives them their replies; None if a record is damaged: they wait again."""
+        runs = [run for batch in batches for run in batch.runs]
+        body = [memoryview(part) for batch in batches for part in batch.body]
+        try:
+            admit = RunBudget(batches, self._proposer.backlog).admit
+            result = self._machine.run(now_ms, runs, body, may_stop=partial(_may_stop, batches), admit=admit)
+        except DamagedCommand as damaged:
+            self._on_damaged(batches, damaged)
+            return None
+        except EndedCommand as ended:
+            self._refuse(batches, ended.position, ended.reply)
+            return None
+        finally:
+            self._machine.db.patches = True
+        if result.slow:
+            sinks = [sink for batch in batches for sink in batch.sinks]
+            for position, args, seconds in result.slow:
+                caller, token = sinks[position]
+                self._proposer.on_slow(caller.client_of(token), args, seconds)
+        for flush in result.script_flushes:
+            caller, token = [sink for batch in batches for sink in batch.sinks][flush.position]
+            self._proposer.on_script_flush(caller.client_of(token), flush)
+        self._leave_rest(batches, len(result.replies))
+        if self._running:  # it took long, and so may its replies
+            sinks, check = [sink for batch in batches for sink in batch.sinks], self._machine.suspender.check
+            for position, (caller, token) in enumerate(sinks):
+                result.replies[position] = caller.prepared(token, result.replies[position], check)
+        first = 0
+        for batch in batches:
+            batch.replies = result.replies[first : first + len(batch.sinks)]
+            first += len(batch.sinks)
+        return result
+
+    def _leave_rest(self, batches: list[ClientBatch], count: int) -> None:
+        """Only the first `count` commands of `batches` were run: the others wait for the next entry."""
+        if count == sum(len(batch.sinks) for batch in batches):
+            return
+        at = 0
+        while len(batches[at].sinks) < count:
+            count -= len(batches[at].sinks)
+            at += 1
+        rest = batches[at + 1 :]
+        del batches[at + 1 :]
+        if count < len(batches[at].sinks):
+            rest.insert(0, batches[at].cut(count, self._proposer.now() + self._proposer.timeout_s))
+        self._outcomes.queue = rest + self._outcomes.queue
+        self._outcomes.postpone(self._proposer.now() + self._proposer.timeout_s)  # there is much to do, and it is done
+        self._proposer.wake()
+
+    def _on_damaged(self, batches: list[ClientBatch], damaged: DamagedCommand) -> None:
+        """Leaves the batches to another replica, which is to lead. If there is none, the command gets an error, and
+        the others are run without it."""
+        if self._proposer.is_replicated:
+            self._is_damaged = True
+            self._outcomes.queue = batches + self._outcomes.queue
+        else:
+            self._refuse(batches, damaged.position, errors.damaged(str(damaged.damage)))
+
+    def _refuse(self, batches: list[ClientBatch], position: int, error: RespError) -> None:
+        """Has the batches run again, with an error in the place of one command. The others may wait as if they had
+        just come."""
+        for batch in batches:
+            batch.deadline = max(batch.deadline, self._proposer.now() + self._proposer.timeout_s)
+        replace_command(batches, position, [REFUSED_OP, error.text.encode("utf-8", "surrogateescape")])
+        self._outcomes.queue = batches + self._outcomes.queue
+        self._proposer.wake()
+
+    def _origins(self, batches: list[ClientBatch]) -> list[Origin]:
+        """Tells the nodes that have forwarded some of `batches` their replies, in the entry."""
+        return [
+            Origin(batch.origin, batch.request, encode_replies(batch.replies))
+            for batch in batches
+            if batch.origin is not None
+        ]

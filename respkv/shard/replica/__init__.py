@@ -1,0 +1,1 @@
+"""The lifecycle of a shard replica: opening, repair, snapshots, maintenance and leader placement."""

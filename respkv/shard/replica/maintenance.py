@@ -1,0 +1,174 @@
+"""The upkeep of a replica's files, in rounds about once a second.
+
+A round syncs the Bitcask log if much was written, time has passed or the journal is to be trimmed; trims the journal
+behind what is synced; verifies the files if a snapshot is wanted; writes hints and merges files.
+
+Long work is cut into jobs for the worker thread. Each holds the lock `files`, and so does whoever closes the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+
+from respkv.config import Config
+from respkv.raft.group import Group
+from respkv.raft.journal import Journal
+from respkv.storage import Bitcask, Damaged
+from respkv.system.threads import Worker
+
+SYNC_EVERY_S = 10.0
+SYNC_EVERY_BYTES = 8 << 20
+"""Few, so that no sync takes long: clients wait for the journal's, which goes to the same disk."""
+BUSY_ROUNDS = 240
+"""Files fill up fast if one is full after so many rounds, or fewer."""
+VERIFIED_FOR_S = 5.0
+KEEP_TIMES_MAX = 8  # times `journal-keep-bytes`: how far log and journal may grow while followers get snapshots
+
+
+class Upkeep:
+    """Of the log `cask`, and of `group`'s part of the journal.
+
+    `damaged` is called with a record that is not intact, `fatal` with any other error: the disk cannot be trusted then.
+    """
+
+    def __init__(
+        self,
+        cask: Bitcask,
+        group: Group,
+        config: Config,
+        journal: Journal,
+        *,
+        worker: Worker,
+        now: Callable[[], float],
+        damaged: Callable[[Damaged], None],
+        fatal: Callable[[BaseException], None],
+        trimmable: Callable[[int], int],
+    ) -> None:
+        self.files = threading.Lock()
+        self.verify_wanted = False
+        self.cask = cask
+        self.group = group
+        self.round: asyncio.Task[None] | None = None
+        self._config = config
+        self._journal = journal
+        self._worker = worker
+        self._now = now
+        self._damaged = damaged
+        self._fatal = fatal
+        self._trimmable = trimmable
+        self._synced_at = now()
+        self._synced_bytes = self._seen_bytes = cask.written_bytes
+        self._verified_at = float("-inf")
+
+    @property
+    def verified_lately(self) -> bool:
+        """Whether all files were found intact a moment ago."""
+        return self._now() - self._verified_at < VERIFIED_FOR_S
+
+    def use(self, cask: Bitcask) -> None:
+        """Goes on with another log, after `stop`."""
+        self.cask = cask
+        self._synced_bytes = self._seen_bytes = cask.written_bytes
+        self._verified_at = float("-inf")
+
+    def start(self) -> None:
+        """Begins a round if the last one is over."""
+        if self.round is None or self.round.done():
+            self.round = asyncio.get_running_loop().create_task(self._keep_up())
+
+    def stop(self) -> None:
+        if self.round is not None:
+            self.round.cancel()
+            self.round = None
+
+    async def _keep_up(self) -> None:
+        cask = self.cask
+        cask.is_busy = (cask.written_bytes - self._seen_bytes) * BUSY_ROUNDS >= cask.segment_bytes
+        self._seen_bytes = cask.written_bytes
+        try:
+            if self._should_sync():
+                await self._sync(cask)
+            self._trim()
+            if self.verify_wanted:
+                await self._verify(cask)
+            for task in cask.maintain():
+                if self.verify_wanted:
+                    break  # the next round goes on with it
+                await self._step(cask, task)
+        except Damaged as damage:
+            if cask is self.cask:
+                self._damaged(damage)
+        except Exception as error:  # noqa: BLE001 - whatever it is, the disk cannot be trusted
+            if cask is self.cask:
+                self._fatal(error)
+
+    @property
+    def _has_much_to_sync(self) -> bool:
+        return self.cask.written_bytes - self._synced_bytes >= SYNC_EVERY_BYTES
+
+    def _should_sync(self) -> bool:
+        if self.cask.synced >= self.cask.applied:
+            return False
+        shard_log = self.group.log
+        due = self._has_much_to_sync or self._now() - self._synced_at >= SYNC_EVERY_S
+        return due or shard_log.bytes > self._keep_bytes // 2 or self.group.shard in self._journal.pinned()
+
+    async def _sync(self, cask: Bitcask) -> None:
+        point, written_bytes = cask.sync_point(), cask.written_bytes
+        await self._run_job(cask, point.run)
+        if cask is self.cask:
+            cask.synced_to(point)
+            self._synced_at, self._synced_bytes = self._now(), written_bytes
+
+    async def _verify(self, cask: Bitcask) -> None:
+        try:
+            for task in cask.verify():
+                await self._step(cask, task)
+        finally:
+            self.verify_wanted = False
+        self._verified_at = self._now()
+
+    async def _step(self, cask: Bitcask, task: Callable[[], None] | None) -> None:
+        """Runs a task of background work (None: a pause), and syncs if much was written meanwhile."""
+        if task is None:
+            await self._worker.pause()
+        else:
+            await self._run_job(cask, task)
+        if self._has_much_to_sync:
+            await self._sync(cask)
+            self._trim()
+
+    async def _run_job(self, cask: Bitcask, job: Callable[[], None]) -> None:
+        """Runs `job` in the worker thread, unless the log is closed by then."""
+
+        def guarded() -> None:
+            with self.files:
+                if not cask.closed:
+                    job()
+
+        await self._worker.run(guarded)
+
+    @property
+    def _keep_bytes(self) -> int:
+        return self._config.journal_keep_bytes // max(1, len(self._journal.logs))
+
+    def _trim(self) -> None:
+        """Trims the journal behind what is synced, but for a tail that followers may need."""
+        shard_log = self.group.log
+        synced = min(self.cask.synced, self.group.applied)
+        index = max(self._tail(self._trimmable(synced), 1), self._tail(synced, KEEP_TIMES_MAX))
+        if index > shard_log.base_index:
+            shard_log.trim(index)
+
+    def _tail(self, limit: int, times: int) -> int:
+        """The index, `limit` at the most, behind which log and journal hold `times` what is to be kept."""
+        shard_log, config = self.group.log, self._config
+        index, excess = shard_log.base_index, shard_log.bytes - times * self._keep_bytes
+        while excess > 0 and index < limit:
+            index += 1
+            excess -= len(shard_log[index - shard_log.base_index][0])
+        if self._journal.file_bytes > times * config.journal_keep_bytes + 2 * config.journal_segment_bytes:
+            index = max(index, min(self._journal.pinned().get(self.group.shard, 0), limit))
+        return index

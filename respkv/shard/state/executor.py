@@ -1,0 +1,374 @@
+"""Runs commands: on the leader those of the next entry, anywhere those that read.
+
+A run gives the replies and the records of commands, and leaves the state as it is. If their entry is not committed, the
+run has not happened.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import structlog
+
+from respkv import errors
+from respkv.commands.core.context import Context
+from respkv.commands.core.table import COMMANDS, Spec
+from respkv.commands.keys.keys import evict_keys, expire_keys
+from respkv.keyspace.changes import WRITTEN_BYTES_MAX, Changes
+from respkv.keyspace.collections.orphans import remove_orphans
+from respkv.keyspace.db import Db
+from respkv.keyspace.events import MISS, Observed
+from respkv.keyspace.system import SystemRecord
+from respkv.reply import NULL_ARRAY, Reply, RespError
+from respkv.reply_limit import SCALARS, Meter
+from respkv.scripting import Ended
+from respkv.shard.protocol.large_values import values_of
+from respkv.shard.protocol.operations import (
+    EVICT_OP,
+    EXPIRE_OP,
+    REFUSED_OP,
+    SWEEP_OP,
+    SYSTEM_OP,
+    keys_of,
+    looked_for,
+    looks,
+)
+from respkv.shard.protocol.runs import AS_OP, BY_OP, CLUSTERED, LongPut, Ops, Puts, Run, database_of
+from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, transaction_of
+from respkv.shard.state.reply_budget import Admit, bounded
+from respkv.shard.state.scripts import Scripts
+from respkv.shard.state.wait_queues import BLOCK_OP, WITHDRAW_OP, Served
+from respkv.storage.errors import Damaged, StorageError
+
+if TYPE_CHECKING:
+    from respkv.shard.state.machine import Machine
+
+log = structlog.get_logger()
+
+LONG_RUN_S: Final = 0.05
+"""The next run takes what is left then, so that heartbeats leave in between."""
+_NIL_IF_ABSENT: Final = frozenset(("get", "mget"))
+_FLUSHES: Final = frozenset((b"FLUSHALL", b"FLUSHDB"))
+_REMOVALS: Final = {EXPIRE_OP: expire_keys, EVICT_OP: evict_keys, SWEEP_OP: remove_orphans}
+
+
+@dataclass(eq=False)
+class DamagedCommand(Exception):
+    """The command at `position` of a run needs a damaged record: the run has come to nothing."""
+
+    position: int
+    damage: Damaged
+
+
+@dataclass(eq=False)
+class EndedCommand(Exception):
+    """The server has ended the script that the command at `position` of a run is, or has met a fault of its own in it:
+    the run has come to nothing. `reply` is for its client."""
+
+    position: int
+    reply: RespError
+
+
+class ScriptFlush(NamedTuple):
+    """A FLUSHALL or FLUSHDB called by the script at `position` of a run. `user` is None for an unrestricted user."""
+
+    position: int
+    command: str
+    database: int
+    user: bytes | None
+
+
+@dataclass(slots=True, eq=False)
+class Result:
+    """What a run has come to. All but the replies takes effect when its entry is applied."""
+
+    replies: list[Any] = field(default_factory=list)
+    changes: Changes = field(init=False)  # the records for the entry
+    observed: Observed | None = None  # by the shard's `Observer`
+    hits: int = 0  # keys that commands looked for and found
+    misses: int = 0
+    slow: list[tuple[int, list[bytes], float]] = field(default_factory=list)  # (position, command, seconds)
+    served: list[Served] = field(default_factory=list)  # clients that had waited
+    script_flushes: list[ScriptFlush] = field(default_factory=list)  # for the log
+
+
+class Executor:
+    """Runs commands on the keyspace of `machine`."""
+
+    def __init__(self, machine: Machine) -> None:
+        self.context = Context(seed=time.monotonic_ns())
+        self.scripts = self.context.scripts = Scripts(machine.db, self._run_in_script)
+        self._machine = machine
+        self._db = machine.db
+        self._counts: Machine | Result = machine  # has the hits and misses of what is being run
+        self._is_untouched: Callable[[Watched], bool] = self._is_as_stamped
+        self._admit: Admit | None = None
+
+    # -- the commands of an entry
+
+    def run(
+        self,
+        now_ms: int,
+        runs: Iterable[Run],
+        body: Sequence[memoryview] = (),
+        is_untouched: Callable[[Watched], bool] | None = None,
+        may_stop: Callable[[int], bool] = lambda _count: False,
+        admit: Admit | None = None,
+    ) -> Result:
+        """Runs commands on the applied state, as of `now_ms`, and leaves that as it is.
+
+        Once that has taken `LONG_RUN_S` it ends behind any command, the n-th, for which `may_stop(n)` is true.
+        `is_untouched` judges keys that a transaction watches, instead of this leader's stamps. `admit` may
+        refuse large replies (`respkv.shard.state.reply_budget`).
+
+        Raises:
+            DamagedCommand: a record is damaged that one of them needs.
+            EndedCommand: one of them was ended. The others can be run without it.
+        """
+        machine, db, observer, result = self._machine, self._db, self._db.observer, Result()
+        db.now_ms = now_ms
+        self._is_untouched = is_untouched or self._is_as_stamped
+        self._counts, self._admit = result, admit
+        db.begin()
+        db.ready.clear()
+        machine.lines.take_back()
+        try:
+            self._execute(runs, body, result, may_stop)
+            result.changes = db.end()  # may be suspended and abandoned, like a command
+        except BaseException:
+            self.discard_run()
+            raise
+        finally:  # nothing here may be suspended
+            result.served = machine.lines.take_served()
+            if observer is not None:
+                result.observed = observer.take()
+            self._counts = machine
+        result.hits += result.changes.hits
+        result.misses += result.changes.misses
+        return result
+
+    def discard_run(self) -> None:
+        """Undoes what the current or last run changed in memory, because it gets no log entry. Never suspends."""
+        self.scripts.let_go()
+        self._db.forget_run()
+        self._machine.lines.take_back()
+
+    def _execute(
+        self, runs: Iterable[Run], body: Sequence[memoryview], result: Result, may_stop: Callable[[int], bool]
+    ) -> None:
+        """Executes `runs` and adds their replies to `result`. Raises as `run` does."""
+        db = self._db
+        try:
+            values, until = values_of(runs, body), time.perf_counter() + LONG_RUN_S
+            for run in runs:
+                if isinstance(run, Puts):
+                    db.put_encoded(run.keys, run.sizes, run.records)
+                elif isinstance(run, LongPut):
+                    db.put_long(run.key, next(values))
+                elif self._run_all(run.commands, result, until, may_stop):
+                    break
+                if db.ready:
+                    self._machine.lines.serve(db, self.run_bounded)
+        except BaseException as fault:
+            failure = _failure(fault, runs, len(result.replies))
+            if failure is None:
+                raise
+            raise failure from fault
+
+    def _run_all(
+        self, commands: list[list[bytes]], result: Result, until: float, may_stop: Callable[[int], bool]
+    ) -> bool:
+        """Whether the run is to end here."""
+        machine, db, context, replies = self._machine, self._db, self.context, result.replies
+        if db.usage is not None and db.usage.lfu:
+            db.when_applied(
+                partial(db.usage.note_all, [key for args in commands for key in keys_of(args, accessed=True)])
+            )
+        direct = _direct() if db.observer is None else {}
+        written, ready, slow_s = db.written, db.ready, machine.slow_s
+        after = time.perf_counter()
+        for args in commands:
+            before = after
+            function = direct.get(args[0])
+            if function is None or written.put_bytes >= WRITTEN_BYTES_MAX:
+                reply = self.run_command(args)
+            else:
+                try:
+                    reply = function(db, args, context)
+                except RespError as refusal:
+                    reply = refusal.with_traceback(None)
+            if type(reply) not in SCALARS:
+                reply = bounded(args, reply, self._admit, len(replies))
+            if ready:
+                machine.lines.serve(db, self.run_bounded)
+            replies.append(reply)
+            after = time.perf_counter()
+            if after - before >= slow_s:
+                result.slow.append((len(replies) - 1, args, after - before))
+            if after > until:
+                if may_stop(len(replies)):
+                    return True
+                db.suspender.check()
+        return False
+
+    # -- one command
+
+    def run_command(self, args: list[bytes], db: Db | None = None) -> Reply:
+        """The reply of a command, which is run in database 0 if no other is given."""
+        spec = COMMANDS.get(args[0])
+        db = db or self._db
+        if spec is None:
+            return self._run_own(args, db)
+        observer = db.observer
+        if spec.name not in _NIL_IF_ABSENT or (observer is not None and observer.wanted & MISS):
+            return self._run_looking(db, spec, args) if looks(spec) else self._call(db, spec, args)
+        reply = self._call(db, spec, args)
+        if type(reply) is not RespError:
+            self.count_lookups(reply)
+        return reply
+
+    def run_bounded(self, args: list[bytes], db: Db | None = None) -> Reply:
+        """`run_command` with the reply size limit. Raises `Ended` if a write has to be rolled back."""
+        return bounded(args, self.run_command(args, db))
+
+    def count_lookups(self, reply: Reply) -> None:
+        """Counts hits and misses of a command whose reply has None for each key that is absent."""
+        replies = reply if type(reply) is list else [reply]
+        missed = replies.count(None)
+        self._counts.misses += missed
+        self._counts.hits += len(replies) - missed
+
+    def _call(self, db: Db, spec: Spec, args: list[bytes]) -> Reply:
+        assert spec.fn is not None
+        if spec.is_write and db.is_full:
+            return errors.too_much_at_once(WRITTEN_BYTES_MAX)
+        try:
+            reply: Reply = spec.fn(db, args, self.context)
+        except RespError as refusal:
+            return refusal.with_traceback(None)
+        return reply
+
+    def _run_looking(self, db: Db, spec: Spec, args: list[bytes]) -> Reply:
+        """Runs a command that looks for keys: counts hits and misses, and notes events of misses."""
+        looked, observer = looked_for(spec, args), db.observer
+        missed = [key for key in looked if not db.exists(key)]
+        if observer is not None and (spec.name == "object" or not observer.wanted & MISS):
+            observer = None
+        if observer is not None:
+            for key in missed:
+                db.notify(MISS, b"keymiss", key)
+        reply = self._call(db, spec, args)
+        if type(reply) is RespError:  # it has not looked
+            if observer is not None and missed:
+                del observer.events[-len(missed) :]
+        else:
+            self._counts.misses += len(missed)
+            self._counts.hits += len(looked) - len(missed)
+        return reply
+
+    def _run_in_script(self, args: list[bytes], db: Db) -> Reply:
+        if db.batch is None and db.cask.expires:
+            self._machine.require_certainty([db.stored(key) for key in keys_of(args)])
+        reply = self.run_bounded(args, db)
+        if args[0] in _FLUSHES and isinstance(result := self._counts, Result) and not isinstance(reply, RespError):
+            flush = ScriptFlush(len(result.replies), args[0].decode().lower(), db.number, self.scripts.user)
+            result.script_flushes.append(flush)
+        return reply
+
+    # -- operations that no client can name
+
+    def _run_own(self, args: list[bytes], db: Db) -> Reply:
+        machine, name = self._machine, args[0]
+        if name == EXEC_OP:
+            return self._exec(args)
+        if name == BY_OP:
+            return self._run_by(args[1], args[2:])
+        if name == AS_OP:
+            return self._run_as(args[1], args[2:], db)
+        if name == WATCH_OP:
+            return machine.watches.issue(self._db, args[1:])
+        if name == REFUSED_OP:
+            return RespError(args[1].decode("utf-8", "surrogateescape"))
+        if name == BLOCK_OP:
+            return machine.lines.block(args, self._db, self.run_bounded)
+        if name == WITHDRAW_OP:
+            return machine.lines.withdraw(args)
+        if name == SYSTEM_OP:
+            return self._set_system_record(*args[1:])
+        return _REMOVALS[name](self._db, args[1:])
+
+    def _run_by(self, who: bytes, args: list[bytes]) -> Reply:
+        db, mark, observer = self._db.database(database_of(who)), who[1:], self._db.observer
+        if who[0] & CLUSTERED:
+            self.scripts.clustered = True
+            try:
+                return self._run_by(bytes((database_of(who),)) + mark, args)
+            finally:
+                self.scripts.clustered = False
+        if observer is None or not mark:
+            return self.run_command(args, db)
+        observer.writer = mark
+        reply = self.run_command(args, db)
+        observer.writer = b""
+        return reply
+
+    def _run_as(self, user: bytes, args: list[bytes], db: Db) -> Reply:
+        self.scripts.user = user
+        try:
+            return self.run_command(args, db)
+        finally:
+            self.scripts.user = None
+
+    def _exec(self, args: list[bytes]) -> Reply:
+        transaction = transaction_of(args)
+        if not all(map(self._is_untouched, transaction.watched)):
+            return NULL_ARRAY
+        replies: list[Reply] = []
+        meter = Meter()
+        try:
+            for command in transaction.commands:
+                reply = self.run_command(command)
+                if type(reply) is RespError and reply.is_oversize:
+                    return reply
+                replies.append(reply if type(reply) in SCALARS else meter.add(reply))
+        except RespError as oversize:
+            return oversize.with_traceback(None)
+        return replies
+
+    def _is_as_stamped(self, watched: Watched) -> bool:
+        """Whether nobody has written the key since it was watched, and it has not expired."""
+        db, key = self._db, watched.key
+        is_unwritten = not db.has_written(key) and self._machine.watches.vouches(watched)
+        return is_unwritten and db.exists(key) == bool(watched.fingerprint)
+
+    def _set_system_record(self, name: bytes, known: bytes, version: bytes, content: bytes) -> Reply:
+        """Compare and set: replaces version `known` by the later `version`, and replies that. If `known` is not the
+        newest, nothing happens, and the reply is the newest `[version, content]`."""
+        record = self._db.system_record(name)
+        if not int(known) == record.version < int(version):
+            return [record.version, record.content]
+        self._db.set_system_record(name, SystemRecord(int(version), content))
+        return int(version)
+
+
+@cache
+def _direct() -> dict[bytes, Callable[..., Reply]]:
+    """The functions of commands whose lookups are not counted: they can be called at once."""
+    return {name: spec.fn for name, spec in COMMANDS.items() if spec.kind == "data" and spec.fn and not looks(spec)}
+
+
+def _failure(fault: BaseException, runs: Iterable[Run], position: int) -> DamagedCommand | EndedCommand | None:
+    """What a run raises for `fault` of the command at `position`; None if it was none of the command's."""
+    if isinstance(fault, Damaged):
+        return DamagedCommand(position, fault)
+    if isinstance(fault, Ended):
+        return EndedCommand(position, fault.reply)
+    commands = [args for run in runs if isinstance(run, Ops) for args in run.commands]
+    if not isinstance(fault, Exception) or isinstance(fault, (StorageError, OSError)) or position >= len(commands):
+        return None
+    log.error("command_failed", command=commands[position][0].decode(errors="replace"), exc_info=fault)
+    return EndedCommand(position, errors.generic("internal error"))

@@ -1,0 +1,314 @@
+"""Scripts on one shard: its leader runs them, as commands that call commands, and their texts are records of the shard.
+
+So every replica has them, and they outlast restarts, failovers and FLUSHALL.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from hashlib import sha1
+from typing import TYPE_CHECKING, Any, Final
+
+from respkv import errors
+from respkv.cluster.slots import slot_of
+from respkv.commands.core.args import database
+from respkv.commands.core.table import COMMANDS, Growth
+from respkv.keyspace.system import DATABASES_MAX, TYPE, library_key, script_key
+from respkv.reply import Reply, RespError
+from respkv.scripting.header import ALLOW_CROSS_SLOT, ALLOW_OOM, FLAGS, NO_CLUSTER, NO_WRITES, split_header
+from respkv.shard.protocol.runs import AS_OP, BY_OP
+from respkv.shard.protocol.transaction import EXEC_OP, transaction_of
+from respkv.shard.state.libraries import Libraries
+from respkv.shard.state.script_calls import Alone, Script, Surroundings
+
+if TYPE_CHECKING:
+    from respkv.keyspace.db import Db
+    from respkv.scripting.engine import Engine
+    from respkv.shard.pipeline.admission import Refusal
+
+TEXTS_BYTES_MAX: Final = 16 << 20
+"""So much is kept of a shard's scripts. Of more, those go that were not run for longest."""
+_CALLS: Final = re.compile(rb"\bp?call\b(?:\s*\(\s*['\"](\w+)['\"])?")  # and the name, if it is there
+TEXT_BYTES: Final = 100  # what a text takes beside its bytes
+_NAMES: Final = frozenset((b"EVAL", b"EVALSHA", b"EVAL_RO", b"EVALSHA_RO", b"FCALL", b"FCALL_RO"))
+
+
+def runs_scripts(args: list[bytes]) -> bool:
+    """Whether a command, as a batch holds it, runs a script."""
+    if args[0] == BY_OP:
+        args = args[2:]
+    if args[0] == EXEC_OP:
+        return any(map(runs_scripts, transaction_of(args).commands))
+    return args[0] == AS_OP or args[0].upper() in _NAMES
+
+
+def _flags(body: bytes) -> frozenset[bytes] | None:
+    """What a script says about itself; None if it says nothing. Raises RespError."""
+    header = split_header(body)
+    if header is None:
+        return None
+    if not header.engine:
+        raise errors.generic("Invalid script shebang")
+    if header.engine != b"#!lua":
+        raise errors.generic(f"Unexpected engine in script shebang: {header.engine.decode(errors='replace')}")
+    flags: list[bytes] = []
+    for option in header.options:
+        if not option.startswith(b"flags="):
+            raise errors.generic(f"Unknown lua shebang option: {option.decode(errors='replace')}")
+        flags += filter(None, option.removeprefix(b"flags=").split(b","))
+    for flag in flags:
+        if flag not in FLAGS:
+            raise errors.generic(f"Unexpected flag in script shebang: {flag.decode(errors='replace')}")
+    return frozenset(flags)
+
+
+class Text:
+    """Of a script: its size, and what it is compiled to, if it is."""
+
+    __slots__ = ("bytes", "flags", "function")
+
+    def __init__(self, size: int) -> None:
+        self.bytes = size
+        self.function: Any = None
+        self.flags: frozenset[bytes] | None = None
+
+    def compile(self, body: bytes, engine: Engine) -> None:
+        """Raises RespError."""
+        self.flags = _flags(body)
+        header = split_header(body)
+        self.function = engine.compile(body if header is None else header.code)
+
+
+class Running:
+    """The script that the shard is running. Others can ask for it, and kill it, while it is suspended. That does not
+    happen to reads outside of a run."""
+
+    def __init__(self, name: bytes, keys: Sequence[bytes], args: Sequence[bytes], *, is_function: bool) -> None:
+        self.name = name
+        self.is_function = is_function
+        self.began_at = time.monotonic()
+        self.is_killed = False
+        self.keys = keys
+        self.args = args
+
+    @property
+    def command(self) -> list[bytes]:
+        """What its client has sent, or might have sent."""
+        name = b"FCALL" if self.is_function else b"EVALSHA"
+        return [name, self.name, b"%d" % len(self.keys), *self.keys, *self.args]
+
+    @property
+    def seconds(self) -> float:
+        return time.monotonic() - self.began_at
+
+    def busy(self) -> RespError:
+        """For those who have to wait for its end."""
+        kind = "FUNCTION" if self.is_function else "SCRIPT"
+        return RespError(f"BUSY Redis is busy running a script. You can only call {kind} KILL or SHUTDOWN NOSAVE.")
+
+
+class Scripts:
+    """`db` is the shard's; `run_command` runs a command on any of its databases.
+
+    user   whose rights are to be looked at, of the command that is being run; None: it may do everything
+    clustered: whether that came by the cluster view, whose rules are those of Redis Cluster
+    _texts of the scripts that are kept, by name, and of others that were run here; what was not used for longest comes
+           first. None: the records will tell
+    """
+
+    def __init__(self, db: Db, run_command: Callable[[list[bytes], Db], Reply]) -> None:
+        self.libraries = Libraries(db)
+        self.surroundings: Surroundings = Alone()
+        self.refusal: Callable[[], Refusal | None] = lambda: None
+        self.user: bytes | None = None
+        self.clustered = False
+        self.busy_s = 0.0
+        """For so long others wait for a script; then they get an error. 0: for ever."""
+        self.running: Running | None = None
+        self.run_command = run_command
+        self._db = db
+        self._engine: Engine | None = None
+        self._texts: dict[bytes, Text] | None = None
+        self._bytes = 0
+
+    def take_over(self, earlier: Scripts) -> None:
+        self.surroundings, self.refusal, self.busy_s = earlier.surroundings, earlier.refusal, earlier.busy_s
+
+    @property
+    def engine(self) -> Engine:
+        """Made when it is first needed: most shards run no scripts."""
+        if self._engine is None:
+            from respkv.scripting.engine import Engine
+
+            self._engine = Engine(time.perf_counter)
+        return self._engine
+
+    def _discard_exhausted_engine(self) -> None:
+        """Frees what earlier scripts have retained. Stored scripts are compiled again when they are needed."""
+        if self._engine is not None and self._engine.is_exhausted:
+            self._engine = self._texts = None
+
+    # --- texts
+
+    def compile(self, body: bytes) -> bytes:
+        """The name of a script that can be run. Raises RespError."""
+        sha = sha1(body, usedforsecurity=False).hexdigest().encode()
+        self._discard_exhausted_engine()
+        text = self._known().get(sha) or Text(TEXT_BYTES + len(body))
+        if text.function is None:
+            text.compile(body, self.engine)
+            if sha not in self._known():
+                self._bytes += text.bytes
+                self._known()[sha] = text
+        return sha
+
+    def add(self, body: bytes, *, tells: bool = False) -> bytes:
+        """The same, and it will be kept. `tells`: also by the other shards, which have not heard of it."""
+        sha = self.compile(body)
+        if not self.knows(sha) and len(body) < TEXTS_BYTES_MAX:
+            if self._bytes > TEXTS_BYTES_MAX:
+                self._make_room(sha)
+            self._db.written.put(script_key(sha), body, TYPE)
+            if tells:
+                self._db.when_applied(partial(self.surroundings.tell_shards, body))
+        return sha
+
+    def counts(self) -> tuple[int, int, int]:
+        """How many scripts, functions (as far as they were needed here) and libraries are kept."""
+        scripts, libraries = (len(self._db.system_keys(key(b""))) for key in (script_key, library_key))
+        return scripts, self.libraries.function_count, libraries
+
+    def knows(self, sha: bytes) -> bool:
+        return self._db.has_record(script_key(sha.lower()))
+
+    def find(self, sha: bytes) -> bytes:
+        """The name of a script that is known by it. Raises RespError (NOSCRIPT)."""
+        sha = sha.lower()
+        self._discard_exhausted_engine()
+        text = self._known().get(sha)
+        if text is None:
+            raise errors.no_script()
+        if text.function is None:
+            text.compile(self._db.system_value(script_key(sha)) or b"", self.engine)
+        return sha
+
+    def says_that_it_reads(self, args: Sequence[bytes]) -> bool | None:
+        """Whether a command runs a script or function with the flag `no-writes`. None: it is not known here yet."""
+        name, flags = args[0].upper(), None
+        if name == b"FCALL" and len(args) > 1:
+            function = self.libraries.functions.get(args[1].lower())
+            if function is None:
+                return None
+            flags = function.flags
+        elif name in (b"EVAL", b"EVALSHA") and len(args) > 1:
+            body = args[1] if name == b"EVAL" else self._db.system_value(script_key(args[1].lower()))
+            if body is None:
+                return None
+            with suppress(RespError):
+                flags = _flags(body)
+        return flags is not None and NO_WRITES in flags
+
+    def may_read(self, args: Sequence[bytes]) -> bool:
+        """Whether a command may run a script that reads keys: one that calls other things alone, by their names, does
+        not."""
+        name, body = args[0].upper(), None
+        if name in (b"EVAL", b"EVAL_RO"):
+            body = args[1]
+        elif name in (b"EVALSHA", b"EVALSHA_RO"):
+            body = self._db.system_value(script_key(args[1].lower()))
+        called = [] if body is None else _CALLS.findall(body)
+        specs = [COMMANDS.get(word.upper()) for word in called]
+        return not specs or any(spec is None or spec.is_readonly for spec in specs)
+
+    def text(self, sha: bytes) -> bytes:
+        """Raises RespError (NOSCRIPT)."""
+        body = self._db.system_value(script_key(sha.lower()))
+        if body is None:
+            raise errors.no_script()
+        return body
+
+    def forget(self) -> None:
+        """All that are known."""
+        for key in self._db.system_keys(script_key(b"")):
+            self._db.written.delete(key)
+        self._texts, self._bytes, self._engine = {}, 0, None
+
+    def let_go(self) -> None:
+        """The last run has come to nothing, or another node leads: the records may have others."""
+        self._texts = None
+        self.libraries.let_go()
+
+    def _known(self) -> dict[bytes, Text]:
+        if self._texts is None:
+            prefix = script_key(b"")
+            sizes = {key: len(self._db.system_value(key) or b"") for key in self._db.system_keys(prefix)}
+            self._texts = {key.removeprefix(prefix): Text(TEXT_BYTES + size) for key, size in sizes.items()}
+            self._bytes = sum(text.bytes for text in self._texts.values())
+        return self._texts
+
+    def _make_room(self, sha: bytes) -> None:
+        """Forgets a quarter of the scripts, but not this one."""
+        texts = self._known()
+        for old in [old for old in texts if old != sha]:
+            if self._bytes <= TEXTS_BYTES_MAX * 3 // 4:
+                break
+            self._bytes -= texts.pop(old).bytes
+            if self.knows(old):
+                self._db.written.delete(script_key(old))
+
+    # --- running
+
+    def run(self, db: Db, sha: bytes, keys: Sequence[bytes], args: Sequence[bytes], *, reads: bool) -> Reply:
+        """Runs a script that was found, in `db`. `reads`: it may not write. Raises RespError."""
+        texts = self._known()
+        text = texts[sha] = texts.pop(sha)
+        script = self._script(db, text.flags, keys, reads=reads)
+        return self._run(db, self.engine, text.function, Running(sha, keys, args, is_function=False), script)
+
+    def call(self, db: Db, name: bytes, keys: Sequence[bytes], args: Sequence[bytes], *, reads: bool) -> Reply:
+        """The same for a function of a library."""
+        function = self.libraries.functions[name.lower()]
+        script = self._script(db, function.flags, keys, reads=reads)
+        running = Running(function.name, keys, args, is_function=True)
+        return self._run(db, self.libraries.engine, function.function, running, script)
+
+    def _run(self, db: Db, engine: Engine, function: Any, running: Running, script: Script) -> Reply:
+        if db.batch is None:
+            return engine.run(function, running.name, running.keys, running.args, script)
+        self.running = running
+        try:
+            return engine.run(function, running.name, running.keys, running.args, script)
+        finally:
+            self.running = None
+
+    def kill(self, *, is_function: bool) -> None:
+        """Ends the script that is running. Raises RespError."""
+        if self.running is None:
+            raise RespError("NOTBUSY No scripts in execution right now.")
+        if self.running.is_function != is_function:
+            raise self.running.busy()
+        self.running.is_killed = True
+
+    def database(self, number: bytes) -> Db:
+        """As SELECT names it. Raises RespError."""
+        return self._db.database(database(number, DATABASES_MAX))
+
+    def _script(self, db: Db, flags: frozenset[bytes] | None, keys: Sequence[bytes], *, reads: bool) -> Script:
+        refusal = self.refusal()
+        if flags is None:
+            return Script(self, db, refusal, reads=reads)
+        if reads and NO_WRITES not in flags:
+            raise errors.generic("Can not execute a script with write flag using *_ro command.")
+        if refusal is not None and refusal.least <= Growth.ADDS and not flags & {NO_WRITES, ALLOW_OOM}:
+            raise RespError(refusal.error.text)
+        script = Script(self, db, None if ALLOW_OOM in flags else refusal, reads=reads or NO_WRITES in flags)
+        if self.clustered:
+            if NO_CLUSTER in flags:
+                raise errors.generic("Can not run script on cluster, 'no-cluster' flag is set.")
+            if ALLOW_CROSS_SLOT not in flags:
+                script.slots = set(map(slot_of, keys))
+        return script

@@ -1,0 +1,255 @@
+"""Offline verification: every byte of every file of a directory, changing nothing.
+
+Finds more than opening does, which believes good hints and leaves the records behind them to be verified when read.
+Where all files are whole it also tries every chain (`respkv.storage.bitcask.chain`).
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from respkv.fileio.disk import Disk
+from respkv.fileio.finding import Finding
+from respkv.fileio.reader import Contents
+from respkv.storage import record
+from respkv.storage.bitcask import hint
+from respkv.storage.bitcask.chain import CHAIN_MIN
+from respkv.storage.bitcask.datafile import DATA_SUFFIX, HINT_SUFFIX, DataFile, Name, list_directory
+from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FileHead, frames
+from respkv.storage.bitcask.keydir import NUMBER_SHIFT, Keydir, offset_of
+from respkv.storage.bitcask.reading import Reader
+from respkv.storage.bitcask.recovery import Recovery
+from respkv.storage.columns import read_all
+from respkv.storage.errors import Damaged, Locked, UnknownGroup
+from respkv.storage.formats import refuse_newer
+
+
+def check(
+    path: Path | str,
+    *,
+    buckets: int = 1,
+    bucket_of: Callable[[bytes], int] | None = None,
+    hidden: int | range = 0,
+    groups: Sequence[range] = (),
+    seen: Callable[[Path], None] = lambda _file: None,
+) -> list[Finding]:
+    """Reads and verifies all files of the directory, which must not be open (`Locked`). Empty when all is well.
+
+    `seen` is called with each data file that was read. The other arguments are those of `Bitcask`. Chains are not tried
+    if `groups` that were cleared are not among them. Raises `NewerFormat` for files that it cannot verify.
+    """
+    path = Path(path)
+    refuse_newer(path)
+    lock_fd = _lock(path)
+    try:
+        findings = _judge_ends(path, _check(path, seen))
+        if not any(finding.is_damage for finding in findings):
+            with suppress(UnknownGroup):
+                findings += _check_chains(path, _Watched(buckets, bucket_of, hidden, groups))
+        return findings
+    finally:
+        if lock_fd >= 0:
+            os.close(lock_fd)
+
+
+class _Spectator(Disk):
+    """Changes nothing."""
+
+    def open(self, path: Path) -> int:
+        return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+
+    def truncate(self, fd: int, size_bytes: int) -> None: ...
+
+    def unlink(self, path: Path) -> None: ...
+
+
+def _judge_ends(path: Path, findings: list[Finding]) -> list[Finding]:
+    """An unfinished frame is torn if opening would cut it, and damage if opening would refuse."""
+    if not any(finding.kind == "torn" for finding in findings):
+        return findings
+    try:
+        last_index(path)
+    except Damaged as damaged:
+        certain = [finding for finding in findings if finding.kind != "torn"]
+        if any(finding.is_damage for finding in certain):
+            return findings
+        return [*certain, Finding(damaged.file, damaged.offset, "damage", damaged.reason)]
+    return findings
+
+
+def last_index(path: Path) -> int:
+    """The index that opening the directory would arrive at; 0 if there is none. Raises `Damaged`."""
+    if not path.is_dir():
+        return 0
+    with Recovery(path, Keydir(1, None, groups=[range(1)]), 1024, _Spectator()).look() as index:
+        return index
+
+
+class _Watched(Keydir):
+    """Remembers deltas without anything before them, until something behind them shows that they are dead."""
+
+    def __init__(
+        self, buckets: int, bucket_of: Callable[[bytes], int] | None, hidden: int | range, groups: Sequence[range]
+    ) -> None:
+        super().__init__(buckets, bucket_of, hidden, groups)
+        self.stray: dict[bytes, int] = {}
+
+    def put(self, bucket: int, key: bytes, location: int, field: int) -> None:
+        self.stray.pop(key, None)
+        if field < 0 and key not in self.buckets[bucket]:
+            self.stray[key] = location
+        super().put(bucket, key, location, field)
+
+    def load(self, number: int, keys: list[bytes], places: Iterable[int]) -> None:
+        for key in keys if self.stray else ():
+            self.stray.pop(key, None)
+        super().load(number, keys, places)
+
+    def delete(self, bucket: int, key: bytes) -> None:
+        self.stray.pop(key, None)
+        super().delete(bucket, key)
+
+    def clear(self, key: bytes = b"") -> None:
+        group = self.group_of(key) if key else range(len(self.buckets))
+        self.stray = {each: at for each, at in self.stray.items() if self.bucket_of(each) not in group}
+        super().clear(key)
+
+
+def _check_chains(path: Path, keydir: _Watched) -> list[Finding]:
+    """Deltas that are in use and cannot be applied."""
+    findings: list[Finding] = []
+    disk = _Spectator()
+    recovery = Recovery(path, keydir, 1024, disk)
+    with recovery.look():
+        reader = Reader(path, keydir, disk, 0)
+        reader.numbered = list(recovery.files)
+        for location in keydir.stray.values():
+            file = recovery.files[location >> NUMBER_SHIFT].path
+            findings.append(Finding(file, offset_of(location), "damage", "it changes a value that is not there"))
+        for key in [key for bucket in keydir.buckets for key, place in bucket.items() if place >= CHAIN_MIN]:
+            try:
+                reader.get(key)
+            except Damaged as damaged:
+                findings.append(Finding(damaged.file, damaged.offset, "damage", damaged.reason))
+    return findings
+
+
+def _lock(path: Path) -> int:
+    try:
+        fd = os.open(path / "lock", os.O_RDONLY | os.O_CLOEXEC)
+    except FileNotFoundError:
+        return -1
+    try:
+        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        os.close(fd)
+        raise Locked(path) from None
+    return fd
+
+
+def _check(path: Path, seen: Callable[[Path], None]) -> list[Finding]:
+    findings: list[Finding] = []
+    try:
+        listing = list_directory(path)
+    except Damaged as damaged:
+        return [Finding(damaged.file, damaged.offset, "damage", damaged.reason)]
+    findings += [Finding(leftover, 0, "leftover", "will be removed") for leftover in listing.leftovers]
+    index = 0
+    salt: int | None = None
+    for position, name in enumerate(listing.names):
+        newest = name == listing.names[-1]
+        file, head_findings = _open(path, name, newest)
+        findings += head_findings
+        if file is None:
+            continue
+        try:
+            if salt is not None and file.head.salt != salt:
+                findings.append(Finding(file.path, 8, "damage", "the file belongs to another directory"))
+            salt = file.head.salt
+            if file.head.base_index != index:
+                detail = f"starts after index {file.head.base_index}, not after {index}"
+                findings.append(Finding(file.path, 32, "damage" if file.sealed else "torn", detail))
+            behind = None if newest else _base_index(path, listing.names[position + 1])
+            findings += _check_content(file, behind, name in listing.hints)
+            index = file.index
+        except Damaged as damaged:
+            findings.append(Finding(damaged.file, damaged.offset, "damage", damaged.reason))
+        finally:
+            file.close()
+            seen(file.path)
+    return findings
+
+
+def _open(path: Path, name: Name, newest: bool) -> tuple[DataFile | None, list[Finding]]:
+    file_path = path / f"{name}{DATA_SUFFIX}"
+    fd = os.open(file_path, os.O_RDONLY | os.O_CLOEXEC)
+    size = os.fstat(fd).st_size
+    try:
+        head = FileHead.decode(Contents(file_path, fd, size, Damaged, ahead_bytes=0)[0:FILE_HEAD_BYTES])
+    except Damaged as damaged:
+        os.close(fd)
+        return None, [Finding(file_path, 0, "damage", damaged.reason)]
+    if head is None or (head.first_id, head.last_id, head.generation) != name:
+        os.close(fd)
+        detail = "no head" if head is None else "the head of another file"
+        return None, [Finding(file_path, 0, "torn" if head is None and newest else "damage", detail)]
+    return DataFile(file_path, name, head, 0, fd, size, Disk()), []
+
+
+def _base_index(path: Path, name: Name) -> int:
+    """The index that the file before must reach; -1 if the head cannot tell."""
+    file, _ = _open(path, name, newest=True)
+    if file is None:
+        return -1
+    file.close()
+    return file.head.base_index
+
+
+def _check_content(file: DataFile, behind: int | None, has_hint: bool) -> list[Finding]:
+    """Frames, records, seal and hint of one file; leaves its last index in the file.
+
+    `behind` is the index at which the next file goes on, None if this is the newest. Where it goes on at the end of
+    this one's frames only the seal can be torn.
+    """
+    offset = FILE_HEAD_BYTES
+    bad_record: int | None = None
+    expected = hint.Hint()
+    contents = file.contents()
+    for frame in frames(contents, file.seed, offset, file.size):
+        if frame.is_seal and frame.body_end == file.size:
+            file.sealed = True
+            file.index, file.term, file.clock_ms = frame.index, frame.term, frame.clock_ms
+        if frame.is_seal or frame.index < file.index:
+            break
+        try:
+            for records in read_all(contents, frame.body_start, frame.body_end):
+                expected.extend(records)
+        except record.BadRecord as bad:
+            bad_record = bad.offset
+            break
+        file.index, file.term, file.clock_ms = frame.index, frame.term, frame.clock_ms
+        offset = frame.body_end
+    loaded = hint.read(file.hint_path, file) if has_hint else None
+    findings = []
+    if has_hint and loaded is None:
+        findings.append(Finding(file.path.with_suffix(HINT_SUFFIX), 0, "hint", "not usable"))
+    if file.sealed:
+        expected.finish(file.size, file.index, file.term, file.clock_ms)
+        if loaded is not None and not loaded.equals(expected):
+            findings.append(Finding(file.hint_path, 0, "damage", "does not agree with its data file"))
+        return findings
+    if loaded is not None or file.name.generation:
+        findings.append(Finding(file.path, bad_record or offset, "damage", "a sealed file is not whole"))
+    elif not _is_zero(contents, offset):
+        start = offset if bad_record is None else bad_record
+        torn = behind is None or behind == file.index
+        findings.append(Finding(file.path, start, "torn" if torn else "damage", "not a whole frame"))
+    return findings
+
+
+def _is_zero(data: Contents, start: int) -> bool:
+    return not any(data[at : at + (1 << 20)].strip(b"\0") for at in range(start, len(data), 1 << 20))
