@@ -1,7 +1,8 @@
 # respkv: run it, test it. Needs python3 (3.11 or newer) and nothing else; everything is installed into .venv.
 #
 #   make run     a cluster of three nodes in ./data; then: redis-cli -p 7001
-#   make test    lint, types, import directions and all tests
+#   make test    lint, types, import contracts, unit and integration tests; needs only Python and make
+#   make test-all  the same, then property, fuzz, simulation, release, compatibility and crash tests; installs their tools
 #   make lint    the first three alone
 #   make lowest  the tests that use each dependency, with the lowest versions that pyproject.toml admits
 #   make libraries  what people run on Redis (celery, BullMQ, Sidekiq ...) does its job while nodes are killed
@@ -16,8 +17,10 @@ BIN := .venv/bin
 SOURCES := respkv tests
 
 # Each dependency is used by one of these, as the product uses it; test_replace_file runs whole nodes.
-LOWEST := validation cli client codec commands_comparing config keyspace_expiry listener metrics_and_log peers \
-	raft_core rdb replace_file resp_parser suspension
+LOWEST := unit/shard/test_messages integration/test_cli integration/test_client unit/cluster/test_codec \
+	unit/commands/test_conditional unit/config/test_config unit/keyspace/test_expiry integration/test_listener \
+	unit/test_metrics_and_log unit/cluster/test_peers unit/raft/test_pysyncobj_adapter unit/keyspace/test_rdb \
+	integration/test_replace_file unit/resp/test_parser unit/keyspace/test_suspension
 
 # These compare with the newest Redis, too.
 NEWER := command_docs later_versions moving
@@ -26,19 +29,22 @@ SEED ?= 0
 SECONDS ?= 60
 ENGINE ?= seeds
 
-.PHONY: run test lint libraries lowest sim bench crash fuzz clean
+.PHONY: run test test-all lint libraries lowest sim bench crash fuzz clean
 .DEFAULT_GOAL := run
 
 run: .venv/.stamp
 	$(BIN)/respkv cluster ./data
 
 test: lint
+	$(BIN)/pytest -q -n 2 tests/unit tests/integration
+
+test-all: test
 	@.ci/redis
 	@.ci/node
 	@.ci/browser
 	@.ci/go
 	@.ci/haproxy
-	$(BIN)/pytest -q -n 2 tests/unit tests/property tests/fuzz tests/sim tests/released
+	$(BIN)/pytest -q -n 2 tests/property tests/fuzz tests/sim tests/released
 	$(BIN)/pytest -q tests/compat tests/crash
 	[ ! -x .redis-8/bin/redis-server ] || PATH="$(CURDIR)/.redis-8/bin:$$PATH" $(BIN)/pytest -q $(NEWER:%=tests/compat/test_%.py)
 
@@ -54,7 +60,7 @@ libraries: .venv/.stamp-dev
 	$(BIN)/pytest -q -s tests/libraries
 
 lowest: .venv-lowest/.stamp
-	.venv-lowest/bin/pytest -q -n 2 $(LOWEST:%=tests/unit/test_%.py)
+	.venv-lowest/bin/pytest -q -n 2 $(LOWEST:%=tests/%.py)
 
 sim: .venv/.stamp-dev
 	SECONDS=$(SECONDS) SEED=$(SEED) $(BIN)/python -m tests.sim

@@ -5,7 +5,8 @@ depend on the protocol, and it is known before the reply is encoded: a string th
 little memory until then.
 
 - Commands that load many values count them with a `Meter`, so that they stop loading at the limit.
-- `respkv.shard.state.reply_budget` measures each finished reply on the shard, and rolls back a write whose reply is refused.
+- `respkv.shard.state.reply_budget` measures each finished reply on the shard, and rolls back a write whose reply is
+refused.
 - `overflows` applies the same limit to all replies that a node holds for one client.
 """
 

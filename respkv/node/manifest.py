@@ -5,8 +5,8 @@ The configuration founds a cluster and supplies addresses. After that the manife
 decided locally (a stale backup, another cluster with the same names) is decided with the peers:
 `respkv.node.vetting`.
 
-The file (`respkv.fileio.checkedfile`) lies in `journal/` so that every copy of the journal carries it. Earlier versions ignore
-it. For a directory without one, the members and the owner are inferred from the peers that its journal has met.
+The file (`respkv.fileio.checkedfile`) lies in `journal/` so that every copy of the journal carries it. Earlier versions
+ignore it. For a directory without one, the members and the owner are inferred from the peers that its journal has met.
 """
 
 from __future__ import annotations

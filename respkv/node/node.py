@@ -1,9 +1,9 @@
 """The node: puts the parts together, and starts and stops them in order. What it does in between is the `Turn`.
 
 Start: lock and read the journal, open each shard's Bitcask log, join the groups, listen for peers, then for clients.
-Stop (SHUTDOWN, or a signal: `respkv.system.signals`): stop listening, hand leadership over, answer what is under way, close
-what is open, in the opposite order. What cannot be trusted any more (a failed fdatasync, an exception in apply) stops
-the node at once with status 1.
+Stop (SHUTDOWN, or a signal: `respkv.system.signals`): stop listening, hand leadership over, answer what is under way,
+close what is open, in the opposite order. What cannot be trusted any more (a failed fdatasync, an exception in apply)
+stops the node at once with status 1.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""The shapes of what replicas say to each other: see `respkv.net.schema` and, for the meaning of the fields, `messages`."""
+"""The shapes of what replicas say to each other: see `respkv.net.schema` and, for the meaning of the fields,
+`messages`."""
 
 from __future__ import annotations
 

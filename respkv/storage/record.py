@@ -6,7 +6,8 @@ All integers are little endian.
 | ------ | ----------- | ----------- | ------------------------------------------------------------------------- |
 | 0      | 1           | type        | 0 tombstone, 1 string, 2.. the later data types, 255 clear                |
 | 1      | 8           | expire_ms   | i64, milliseconds since the epoch; 0: the key does not expire; negative:  |
-|        |             |             | a delta, which changes a part of what the key has (`respkv.storage.bitcask.chain`) |
+|        |             |             | a delta, which changes a part of what the key has
+(`respkv.storage.bitcask.chain`) |
 | 9      | 4           | key_bytes   | u32                                                                       |
 | 13     | 4           | value_bytes | u32                                                                       |
 | 17     | key_bytes   | key         |                                                                           |

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.cluster import NodeProcess, TestCluster, running_cluster
+from tests.support.cluster import NodeProcess, TestCluster, running_cluster
 
 BLOCK_BYTES = 1 << 20
 WATCH_S = 0.02

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from tests.bench.processes import PeerError, running, wait_until_ready
 from tests.bench.wire import ServerError, ask, ask_info, fields
-from tests.cluster import environment, free_ports
+from tests.support.cluster import environment, free_ports
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 NODES = 3

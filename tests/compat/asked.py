@@ -13,7 +13,7 @@ from respkv.keyspace.rdb import dump
 from respkv.keyspace.values import HASH, LIST, SET, SORTED_SET, STRING
 from respkv.reply import RespError
 from tests.compat.targets import LIST_KEY, Command
-from tests.unit.packed import intset, listpack, payload, plain, ziplist, zipmap
+from tests.support.packed import intset, listpack, payload, plain, ziplist, zipmap
 
 # Hashes, sets, streams and scripts have tests of their own.
 ELSEWHERE = ("hash", "set", "stream", "scripting")

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster import NodeProcess, TestCluster, running_cluster, running_redis
 from tests.compat.targets import LocalTarget, SocketTarget, StringsTarget
+from tests.support.cluster import NodeProcess, TestCluster, running_cluster, running_redis
 
 
 @pytest.fixture(scope="session")

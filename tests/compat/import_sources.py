@@ -17,7 +17,7 @@ import pytest
 
 from respkv.admin.client import Address, parse_info
 from respkv.admin.transfer.pipeline import Pipeline
-from tests.cluster import ROOT, free_ports, wait_until
+from tests.support.cluster import ROOT, free_ports, wait_until
 
 WAIT_S = 120
 PROGRAMS = {

@@ -27,7 +27,7 @@ from respkv.keyspace.system import LAYOUT
 from respkv.keyspace.values import SET, STREAM, InDoubt
 from respkv.reply import Decimal, NullArray, OrderedSet, PairMap, Pairs, RespError, Simple
 from respkv.storage.bitcask.bitcask import Bitcask
-from tests.unit.one_shard import writing
+from tests.support.one_shard import writing
 
 Command = list[bytes]
 _tokens = count()

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 import redis
 
-from tests.cluster import NodeProcess, TestCluster, running_cluster, wait_until
+from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 
 START_S = 60.0  # four nodes at once, maybe beside other work
 

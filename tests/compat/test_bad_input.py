@@ -23,7 +23,7 @@ from respkv.config import load
 from respkv.fileio.checksum import crc32
 from respkv.node.node import agreement
 from tests.bench.processes import cpu_seconds
-from tests.cluster import START_S, NodeProcess, TestCluster, wait_until
+from tests.support.cluster import START_S, NodeProcess, TestCluster, wait_until
 
 needs_redis = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 

@@ -13,7 +13,7 @@ import redis.asyncio
 from redis.cluster import ClusterNode, RedisCluster
 
 from respkv.config import load
-from tests.cluster import NodeProcess, TestCluster, wait_until
+from tests.support.cluster import NodeProcess, TestCluster, wait_until
 
 NODES = ["n1", "n2", "n3"]
 

@@ -14,8 +14,8 @@ import hiredis
 import pytest
 import trustme
 
-from tests.cluster import TestCluster, free_ports, running_cluster, running_redis, wait_until
-from tests.unit.running import Wire
+from tests.support.cluster import TestCluster, free_ports, running_cluster, running_redis, wait_until
+from tests.support.running import Wire
 
 HOST = "127.0.0.1"
 

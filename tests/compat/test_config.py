@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from respkv.config.redis import FIXED, IMMUTABLE
-from tests.cluster import NodeProcess
 from tests.compat.targets import Command, SocketTarget
+from tests.support.cluster import NodeProcess
 from tests.unit.test_docs import ABSENT_PARAMETERS
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")

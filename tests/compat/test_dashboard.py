@@ -19,7 +19,7 @@ import respkv
 from respkv.admin.client import Address
 from respkv.admin.overview import look
 from respkv.cli.top import _called
-from tests.cluster import ROOT, TestCluster, free_ports
+from tests.support.cluster import ROOT, TestCluster, free_ports
 
 HOSTILE = "<img src=x onerror=\"document.title='run'\">"
 

@@ -24,7 +24,6 @@ from hypothesis import strategies as st
 from respkv.commands.core.describe import info
 from respkv.commands.core.table import COMMANDS
 from respkv.keyspace.collections.memory import Pages
-from tests.cluster import NodeProcess, TestCluster, running_cluster
 from tests.compat.asked import (
     call,
     commands,
@@ -48,6 +47,7 @@ from tests.compat.targets import (
     comparable,
     plain,
 )
+from tests.support.cluster import NodeProcess, TestCluster, running_cluster
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 

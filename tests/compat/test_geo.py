@@ -9,9 +9,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from respkv.commands.core.table import COMMANDS
-from tests.cluster import NodeProcess
 from tests.compat.asked import call, spliced, values, words
 from tests.compat.targets import LIST_KEY, Command, StringsTarget, Target, assert_same
+from tests.support.cluster import NodeProcess
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 

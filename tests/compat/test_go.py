@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import TestCluster
+from tests.support.cluster import TestCluster
 
 PROGRAM = Path(__file__).with_name("go") / "go-redis"
 

@@ -13,8 +13,8 @@ import pytest
 
 from respkv.admin.client import Address
 from respkv.admin.transfer.backup import write_backup
-from tests.cluster import NodeProcess, TestCluster, running_cluster, wait_until
-from tests.unit.running import Wire
+from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
+from tests.support.running import Wire
 
 BLOCKING = {
     "BLPOP jobs{a} 0": "RPUSH jobs{a} job",

@@ -17,10 +17,10 @@ import pytest
 import respkv
 from respkv.cluster.slots import slot_of
 from respkv.keyspace import hyperloglog
-from tests.cluster import wait_until
 from tests.compat import import_sources
 from tests.compat.import_sources import WAIT_S, Connection, Sources, compare, is_error
 from tests.compat.import_workload import RARE_TEMPLATES, SHORT_TTL_MS_MAX, TEMPLATES, Workload
+from tests.support.cluster import wait_until
 
 _FIRST, _, _LAST = os.environ.get("IMPORT_SEEDS", "0").partition("-")
 SEEDS = range(int(_FIRST), int(_LAST or _FIRST) + 1)

@@ -13,8 +13,8 @@ import pytest
 import respkv
 from respkv.admin.transfer.source import RIGHTS
 from respkv.cluster.slots import slot_of
-from tests.cluster import ROOT, wait_until
 from tests.compat.import_sources import WAIT_S, Connection, Sources, begin_migration, compare, end_migration
+from tests.support.cluster import ROOT, wait_until
 
 HOUR_MS = 3_600_000
 SLOT = slot_of(b"{a}")  # the second of two masters owns it

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster import NodeProcess, running_redis
 from tests.compat.targets import SocketTarget
+from tests.support.cluster import NodeProcess, running_redis
 
 # Their fields are commands, errors and databases: what has happened.
 OF_WHAT_HAPPENED = frozenset(("Commandstats", "Errorstats", "Latencystats", "Keyspace"))

@@ -18,7 +18,7 @@ from django.core.cache import caches
 from django.core.cache.backends.redis import RedisCache as DjangoCache
 from redis.exceptions import ResponseError
 
-from tests.cluster import NodeProcess, TestCluster, wait_until
+from tests.support.cluster import NodeProcess, TestCluster, wait_until
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 import redis
 
-from tests.cluster import NodeProcess, TestCluster
+from tests.support.cluster import NodeProcess, TestCluster
 
 COMMANDS = """
 GET K|GET K a|MGET K K2 K|EXISTS K K2 K|TOUCH K K2|TYPE K|TTL K|PTTL K|EXPIRETIME K|PEXPIRETIME K|STRLEN K|STRLEN

@@ -17,7 +17,7 @@ import redis.asyncio
 from redis.cache import CacheConfig
 from redis.cluster import RedisCluster
 
-from tests.cluster import NodeProcess, TestCluster, running_cluster, wait_until
+from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 
 WAIT_S = 60.0
 

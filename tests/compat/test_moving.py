@@ -19,7 +19,7 @@ import pytest
 import redis
 
 import respkv
-from tests.cluster import ROOT, free_ports, running_redis, wait_until
+from tests.support.cluster import ROOT, free_ports, running_redis, wait_until
 
 LIBRARY = "#!lua name=lib\nredis.register_function('one', function() return 1 end)"
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import TestCluster
+from tests.support.cluster import TestCluster
 
 PROGRAMS = Path(__file__).with_name("node")
 

@@ -13,9 +13,9 @@ import pytest
 
 import respkv.server.commands  # noqa: F401  (fills the table)
 from respkv.commands.core.table import COMMANDS
-from tests.cluster import NodeProcess, TestCluster, running_cluster
 from tests.compat.histories import LAST, TYPES, History
 from tests.compat.targets import Command, SocketTarget, comparable, encode, parse_reply
+from tests.support.cluster import NodeProcess, TestCluster, running_cluster
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.compat.asked_scripts import ASKED
-from tests.unit.running import Wire, redis, respkv
+from tests.support.running import Wire, redis, respkv
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from tests.cluster import TestCluster
-from tests.unit.running import Wire, eventually, redis, respkv
+from tests.support.cluster import TestCluster
+from tests.support.running import Wire, eventually, redis, respkv
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 

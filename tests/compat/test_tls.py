@@ -17,7 +17,7 @@ import redis
 import trustme
 
 from respkv.admin.client import Address, Client, ClientError
-from tests.cluster import NodeProcess, TestCluster, running_cluster, wait_until
+from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 
 HOST = "127.0.0.1"
 

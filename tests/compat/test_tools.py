@@ -13,7 +13,7 @@ import pexpect
 import pytest
 import redis
 
-from tests.cluster import TestCluster
+from tests.support.cluster import TestCluster
 
 pytestmark = pytest.mark.skipif(
     not (shutil.which("redis-cli") and shutil.which("redis-benchmark")), reason="Redis's tools are not in PATH"

@@ -11,7 +11,7 @@ import redis
 import redis.asyncio
 from redis.cluster import ClusterNode, RedisCluster
 
-from tests.cluster import NodeProcess, TestCluster
+from tests.support.cluster import NodeProcess, TestCluster
 
 NODES = ["n1", "n2", "n3"]
 LONG = bytes(range(256)) * 4096 * 5  # 5 MiB

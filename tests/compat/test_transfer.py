@@ -12,8 +12,8 @@ import redis
 
 from respkv.keyspace.rdb import Value, load
 from respkv.keyspace.values import SET
-from tests.cluster import TestCluster
-from tests.unit.packed import FORMS, Form, payload
+from tests.support.cluster import TestCluster
+from tests.support.packed import FORMS, Form, payload
 
 VALUES = [
     b"", b"x", b"0", b"-1", b"127", b"128", b"-32768", b"32768", b"2147483648", b"-9223372036854775808", b"01", b"1.5",

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from tests.cluster import NodeProcess
 from tests.compat.targets import SocketTarget, encode, parse_reply
+from tests.support.cluster import NodeProcess
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 

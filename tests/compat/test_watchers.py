@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.cluster import NodeProcess, TestCluster, free_ports, wait_until
+from tests.support.cluster import NodeProcess, TestCluster, free_ports, wait_until
 
 needs_memtier = pytest.mark.skipif(not shutil.which("memtier_benchmark"), reason="memtier_benchmark is not in PATH")
 needs_exporter = pytest.mark.skipif(

@@ -16,12 +16,12 @@ from typing import Literal
 
 from cyclopts import App
 
-from tests.cluster import running_cluster
 from tests.crash import measure, queues
 from tests.crash.inject import Injector
 from tests.crash.isolated import isolated, why_not
 from tests.crash.nemesis import FAULTS
 from tests.crash.trial import Trial
+from tests.support.cluster import running_cluster
 
 SIZES = ((3, 3), (5, 5), (3, 3), (5, 3))  # nodes, replicas
 TRIAL_S = 45.0  # then everything is checked, and the next trial begins with a new cluster

@@ -21,9 +21,9 @@ from typing import Any
 
 import hiredis
 
-from tests.cluster import NodeProcess
 from tests.sim.linearizable import History, Operation
 from tests.sim.model import Failure
+from tests.support.cluster import NodeProcess
 
 GENERATION_S = 2.0
 REPLY_S = 20.0

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import redis
 
-from tests.cluster import NodeProcess, TestCluster, wait_until
+from tests.support.cluster import NodeProcess, TestCluster, wait_until
 
 SMALL_MB = 48
 LARGE_MB = 128

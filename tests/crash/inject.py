@@ -18,8 +18,8 @@ from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 
-from tests.cluster import ROOT, NodeProcess
 from tests.crash.hook.sitecustomize import Faults
+from tests.support.cluster import ROOT, NodeProcess
 
 SOURCE = Path(__file__).with_name("inject.c")
 HOOK = Path(__file__).with_name("hook")

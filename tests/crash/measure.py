@@ -17,8 +17,8 @@ from pathlib import Path
 
 import hiredis
 
-from tests.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 from tests.crash.clients import Connection
+from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 
 DEFAULTS = {"JOURNAL_SEGMENT_BYTES": "64mb", "SEGMENT_BYTES": "128mb"}  # those of respkv, not those of short tests
 AFTER_KILL_S = 2.5

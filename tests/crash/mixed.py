@@ -27,8 +27,8 @@ from typing import Final
 
 import hiredis
 
-from tests.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 from tests.crash.mixed_commands import LIBRARY, PASSWORD, USERS, Command, Generator, default_settings
+from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 
 CLIENTS: Final = 24
 ROUND_S: Final = 7.0

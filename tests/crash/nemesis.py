@@ -15,8 +15,8 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from tests.cluster import NodeProcess, wait_until
 from tests.crash.network import separate
+from tests.support.cluster import NodeProcess, wait_until
 
 if TYPE_CHECKING:
     from tests.crash.trial import Trial

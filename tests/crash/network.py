@@ -21,7 +21,7 @@ from typing import Protocol
 
 import uvloop
 
-from tests.cluster import NodeProcess
+from tests.support.cluster import NodeProcess
 
 REAL_PORT_OFFSET = 2_000
 READ_BYTES = 1 << 16

@@ -19,7 +19,7 @@ from typing import Any
 
 import redis
 
-from tests.cluster import NodeProcess, TestCluster
+from tests.support.cluster import NodeProcess, TestCluster
 
 WAIT_S = 0.5
 AWAY_MS = 2000  # a job that was set aside for longer may be taken over

@@ -13,7 +13,7 @@ import pytest
 import redis
 
 import respkv
-from tests.cluster import ROOT, running_cluster, wait_until
+from tests.support.cluster import ROOT, running_cluster, wait_until
 
 ACCOUNTS = [f"account {number}" for number in range(50)]
 FILLING = 20_000

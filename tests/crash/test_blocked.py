@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.cluster import NodeProcess, TestCluster, wait_until
+from tests.support.cluster import NodeProcess, TestCluster, wait_until
 
 QUEUES = ["q1", "q2"]
 WAIT_S = 1

@@ -19,8 +19,8 @@ from typing import Any
 import pytest
 import redis
 
-from tests.cluster import ROOT, NodeProcess, TestCluster, environment, running_cluster, wait_until
 from tests.crash.test_repair import flip, is_repaired, sealed_files
+from tests.support.cluster import ROOT, NodeProcess, TestCluster, environment, running_cluster, wait_until
 
 SIZE = 30_000
 STEP = 100

@@ -17,12 +17,12 @@ import pytest
 import redis
 
 from respkv.admin.client import ClientError
-from tests.cluster import ROOT, NodeProcess, TestCluster, environment, wait_until
 from tests.crash import full_disk, inject
 from tests.crash.inject import Injector
 from tests.crash.isolated import isolated, why_not
 from tests.crash.test_failover import assert_only_waited, elsewhere
 from tests.crash.writers import FAILOVER_TIMEOUT_MS, check, go_on, writing
+from tests.support.cluster import ROOT, NodeProcess, TestCluster, environment, wait_until
 
 HOUR_MS = 3_600_000
 FULL_DISK_S = 500

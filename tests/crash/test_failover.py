@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 import pytest
 from redis.cluster import ClusterNode, RedisCluster
 
-from tests.cluster import STOP_S, NodeProcess, TestCluster, running_cluster, wait_until
 from tests.crash.writers import FAILOVER_TIMEOUT_MS, Writer, check, go_on, writing
+from tests.support.cluster import STOP_S, NodeProcess, TestCluster, running_cluster, wait_until
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,7 @@ import pytest
 import redis
 
 import respkv
-from tests.cluster import ROOT, free_ports, running_cluster, running_redis, wait_until
+from tests.support.cluster import ROOT, free_ports, running_cluster, running_redis, wait_until
 
 
 def write(port: int, is_over: threading.Event) -> None:

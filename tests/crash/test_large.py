@@ -14,8 +14,8 @@ import pytest
 import redis
 
 from tests.bench.large import Content, Pauses, bystanders, check_get, send_set
-from tests.cluster import NodeProcess, TestCluster, running_cluster
 from tests.crash.writers import FAILOVER_TIMEOUT_MS
+from tests.support.cluster import NodeProcess, TestCluster, running_cluster
 
 BYTES = 64 << 20
 TIMEOUT_S = 60.0

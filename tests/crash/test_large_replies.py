@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from tests.cluster import TestCluster, running_cluster
-from tests.unit.running import Wire
+from tests.support.cluster import TestCluster, running_cluster
+from tests.support.running import Wire
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="prlimit is specific to Linux")
 

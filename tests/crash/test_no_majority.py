@@ -11,7 +11,7 @@ import pytest
 import redis
 
 from respkv.admin.client import Address, Client, ClientError
-from tests.cluster import START_S, NodeProcess, TestCluster, running_cluster, wait_until
+from tests.support.cluster import START_S, NodeProcess, TestCluster, running_cluster, wait_until
 
 TIMEOUT_MS = 1000  # for the commands that are expected to time out
 LONG_TIMEOUT_MS = 60_000  # for all others

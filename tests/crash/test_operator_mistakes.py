@@ -11,8 +11,8 @@ import pytest
 
 from respkv.config.example import EXAMPLE_SECRET
 from respkv.node import manifest
-from tests.cluster import START_S, NodeProcess, TestCluster, running_cluster, wait_until
 from tests.released.version import TODAY, Version, single
+from tests.support.cluster import START_S, NodeProcess, TestCluster, running_cluster, wait_until
 
 
 def save(directory: Path, target: Path) -> Path:

@@ -16,11 +16,11 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.cluster import ROOT, NodeProcess, TestCluster, environment, wait_until
 from tests.crash.isolated import why_not
 from tests.crash.network import Mesh, separate
 from tests.crash.test_failover import assert_only_waited, elsewhere
 from tests.crash.writers import FAILOVER_TIMEOUT_MS, check, go_on, writing
+from tests.support.cluster import ROOT, NodeProcess, TestCluster, environment, wait_until
 
 KERNEL_S = 400
 

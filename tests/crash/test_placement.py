@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import redis
 
-from tests.cluster import ROOT, TestCluster, running_cluster, wait_until
+from tests.support.cluster import ROOT, TestCluster, running_cluster, wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.cluster import running_cluster
 from tests.crash import queues
+from tests.support.cluster import running_cluster
 
 SECONDS = 10.0
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from respkv.admin.client import ClientError
-from tests.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 from tests.crash.writers import check, go_on, writing
+from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 
 VALUE = bytes(range(256)) * 16
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.cluster import ROOT, START_S, TestCluster, environment, running_cluster, wait_until
 from tests.crash.writers import check, go_on, writing
+from tests.support.cluster import ROOT, START_S, TestCluster, environment, running_cluster, wait_until
 
 
 @pytest.fixture(scope="module")

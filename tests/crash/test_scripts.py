@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster import TestCluster, running_cluster, wait_until
 from tests.crash.writers import check, go_on, writing
+from tests.support.cluster import TestCluster, running_cluster, wait_until
 
 
 @pytest.fixture(scope="module")

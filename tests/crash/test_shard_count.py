@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import NodeProcess, running_cluster, wait_until
 from tests.crash.test_repair import lose_everything
+from tests.support.cluster import NodeProcess, running_cluster, wait_until
 
 
 def say_no_number(node: NodeProcess) -> None:

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import running_cluster
 from tests.crash.inject import Injector
+from tests.support.cluster import running_cluster
 
 STOOD_S = 1.5  # by then another node leads
 

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import hiredis
 
-from tests.cluster import POLL_S, NodeProcess, TestCluster, running_cluster, wait_until
-from tests.unit.running import Wire
+from tests.support.cluster import POLL_S, NodeProcess, TestCluster, running_cluster, wait_until
+from tests.support.running import Wire
 
 _numbers = itertools.count(1)
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import TestCluster, running_cluster, wait_until
-from tests.unit.running import Wire
+from tests.support.cluster import TestCluster, running_cluster, wait_until
+from tests.support.running import Wire
 
 pytestmark = pytest.mark.slow
 

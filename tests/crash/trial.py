@@ -20,12 +20,12 @@ from typing import Self
 
 import hiredis
 
-from tests.cluster import NodeProcess, TestCluster, wait_until
 from tests.crash import nemesis
 from tests.crash.clients import Client, Connection, Groups, Watcher, staying_keys
 from tests.crash.inject import Injector
 from tests.crash.network import Mesh, Namespaces, Network
 from tests.sim.linearizable import History, check
+from tests.support.cluster import NodeProcess, TestCluster, wait_until
 
 WHOLE_S = 90.0
 GO_ON_REPLIES = 5

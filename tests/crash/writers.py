@@ -23,7 +23,7 @@ from typing import Any
 
 import hiredis
 
-from tests.cluster import POLL_S, NodeProcess, TestCluster, wait_until
+from tests.support.cluster import POLL_S, NodeProcess, TestCluster, wait_until
 
 COUNTERS = 6
 SETS_MIN = 8  # in a pipeline of SETs only

@@ -28,7 +28,7 @@ from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.machine import Machine
 from respkv.storage import Bitcask
 from tests.fuzz.source import cut, mutate, some_bytes
-from tests.unit.packed import FORMS, payload
+from tests.support.packed import FORMS, payload
 
 WORDS = (
     *(b"*%d\r\n" % n for n in (-1, 0, 1, 2, 9, 100_000, 1_048_577, 2**31, 10**20)),

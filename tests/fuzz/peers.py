@@ -56,7 +56,7 @@ from respkv.storage.batch import CLEAR_FIELD, TOMBSTONE_FIELD
 from respkv.storage.record import CLEAR_RECORD, encode_puts
 from respkv.storage.record import encode as encode_record
 from tests.fuzz.source import anything, bend, cut, mutate, some_bytes
-from tests.unit.one_leader import old_entry
+from tests.support.one_leader import old_entry
 
 SECRET = b"secret"
 FRAGMENTS = (FRAGMENT, FRAGMENT | LAST, FRAGMENT | RAW, FRAGMENT | RAW | LAST)

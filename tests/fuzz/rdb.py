@@ -21,7 +21,7 @@ from respkv.reply import OK, RespError
 from respkv.resp.encoder import encode
 from tests.fuzz.clients import run_on_shard
 from tests.fuzz.source import HUGE, NUMBERS, mutate
-from tests.unit.packed import FORMS, payload, plain
+from tests.support.packed import FORMS, payload, plain
 
 NOW_MS = 1_700_000_000_000
 EXTREMES = NUMBERS + HUGE

@@ -20,8 +20,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import TestCluster, free_ports, running_cluster, wait_until
 from tests.libraries import jobs
+from tests.support.cluster import TestCluster, free_ports, running_cluster, wait_until
 
 pytestmark = pytest.mark.timeout(600)
 

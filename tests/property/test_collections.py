@@ -23,7 +23,7 @@ from respkv.keyspace.collections.tree import Node, Root
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import LAYOUT, PARTS_BUCKET, part_of
 from respkv.storage.bitcask.bitcask import Bitcask
-from tests.unit.one_shard import writing
+from tests.support.one_shard import writing
 
 KINDS = {b"h": HashValue, b"l": ListValue, b"s": SetValue, b"z": SortedSetValue}
 

@@ -15,7 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from respkv.raft.journal import Journal, check
 from respkv.raft.log import NO_OP, ShardLog, Standing
-from tests.unit.raft_world import VolatileDisk
+from tests.support.raft_world import VolatileDisk
 
 SHARDS = (0, 1)
 Model = tuple[int, str | None, tuple[tuple[bytes, int, int], ...]]

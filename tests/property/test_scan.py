@@ -15,7 +15,7 @@ from respkv.commands.core.fanout import SCAN
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import LAYOUT
 from respkv.storage.bitcask.bitcask import Bitcask
-from tests.unit.one_shard import NOW_MS, OneShard
+from tests.support.one_shard import NOW_MS, OneShard
 
 SHARDS = 3
 REPLICAS = 2

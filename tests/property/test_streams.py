@@ -12,7 +12,7 @@ from respkv.keyspace.collections.streams import ID_MAX, Consumer, Pending, Strea
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import LAYOUT
 from respkv.storage.bitcask.bitcask import Bitcask
-from tests.unit.one_shard import writing
+from tests.support.one_shard import writing
 
 KEY = b"s"
 

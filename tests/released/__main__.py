@@ -22,10 +22,10 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from tests.cluster import NodeProcess, wait_until
 from tests.released import datatypes, workload
 from tests.released.interface import interface
 from tests.released.version import HERE, Program, Version, cluster, single
+from tests.support.cluster import NodeProcess, wait_until
 
 SMALL = {"SEGMENT_BYTES": "64kb", "JOURNAL_SEGMENT_BYTES": "256kb"}
 

@@ -9,8 +9,8 @@ import hashlib
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from tests.cluster import NodeProcess
 from tests.released.workload import YEAR_2100_S, text
+from tests.support.cluster import NodeProcess
 
 DATABASES = (0, 1, 15)
 SIZES = (8, 130, 1500)  # also the hash tags, which belong to different shards of three

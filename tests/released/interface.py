@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from tests.cluster import NodeProcess, free_ports
 from tests.released.version import Program, single
+from tests.support.cluster import NodeProcess, free_ports
 
 # Prints the public functions, classes and members of the module argv[1], or only those named in argv[2:]. A callable
 # has its parameters in order, each as [name, kind, whether it is required].

@@ -15,7 +15,7 @@ from typing import Any
 
 import redis
 
-from tests.cluster import POLL_S, START_S, NodeProcess, wait_until
+from tests.support.cluster import POLL_S, START_S, NodeProcess, wait_until
 
 LIBRARY = "#!lua name=load\nredis.register_function('push', function(k, a) return redis.call('RPUSH', k[1], a[1]) end)"
 PAUSE_S = 0.005  # between writes, to leave processor time for the nodes that start

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from tests.cluster import ROOT, START_S, NodeProcess, environment, free_ports
 from tests.released import datatypes
 from tests.released.version import VERSIONS, Version, check_data, cluster, single
 from tests.released.workload import contents
+from tests.support.cluster import ROOT, START_S, NodeProcess, environment, free_ports
 
 pytestmark = pytest.mark.parametrize("version", VERSIONS, ids=str)
 

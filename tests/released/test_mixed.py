@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.cluster import START_S, NodeProcess, TestCluster, wait_until
 from tests.crash.writers import check, go_on, writing
 from tests.released import datatypes, workload
 from tests.released.load import wait_for_round, writing_collections
 from tests.released.test_data import assert_holds, change
 from tests.released.version import TODAY, VERSIONS, Program, Version, cluster, single
+from tests.support.cluster import START_S, NodeProcess, TestCluster, wait_until
 
 pytestmark = pytest.mark.parametrize("version", [version for version in VERSIONS if version.interoperates], ids=str)
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import NodeProcess
 from tests.crash.writers import check, go_on, writing
 from tests.released import workload
 from tests.released.version import TODAY, VERSIONS, Version, cluster
+from tests.support.cluster import NodeProcess
 
 
 @pytest.mark.parametrize("version", [version for version in VERSIONS if not version.interoperates], ids=str)

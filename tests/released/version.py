@@ -25,7 +25,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster import ROOT, SMALL_FILES, NodeProcess, TestCluster, environment, free_ports, wait_until
+from tests.support.cluster import ROOT, SMALL_FILES, NodeProcess, TestCluster, environment, free_ports, wait_until
 
 HERE = Path(__file__).parent
 

@@ -1,8 +1,8 @@
 """Journals as an upgrade from version 0.1.0 finds them: with entries that hold commands and that nobody has applied.
 
 A majority has all of them, the others have some beginning. So whoever leads first commits them, and every replica runs
-their commands (`respkv.shard.state.legacy`). In the history they are operations of a client of that time, with the replies
-that the model knows.
+their commands (`respkv.shard.state.legacy`). In the history they are operations of a client of that time, with the
+replies that the model knows.
 """
 
 from __future__ import annotations

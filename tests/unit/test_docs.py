@@ -18,7 +18,7 @@ from respkv.admin.client import Address, Client
 from respkv.commands.core.table import Spec, all_specs, find
 from respkv.config import Config, parameters
 from respkv.config.redis import ALIASES, FIXED, WITHOUT_EFFECT
-from tests.cluster import running_redis
+from tests.support.cluster import running_redis
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = DOCS / "compatibility.md"

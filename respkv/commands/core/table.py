@@ -4,7 +4,8 @@ A *data* command is a pure function of the data of one shard, `fn(db, args, ctx)
 randomness but `ctx.rng`, no I/O; a deterministic refusal is a `RespError`, raised before the first write to `db`. A
 *server* command (PING, CLIENT, INFO ...) is declared in the same table with `kind="server"` by the module that
 implements it; the shape of its function is the server's business. `Spec` holds what Redis tells about a command in
-COMMAND INFO and COMMAND DOCS (`respkv.commands.core.describe` renders it), so that clients find the keys as they do there.
+COMMAND INFO and COMMAND DOCS (`respkv.commands.core.describe` renders it), so that clients find the keys as they do
+there.
 
 Promises: names are unique; `COMMANDS` finds the all-upper and the all-lower spelling with one dict lookup. Leaves to
 others: who may run what (server), where keys live (cluster), how a command spans shards (`spread`).

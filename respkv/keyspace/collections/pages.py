@@ -1,7 +1,7 @@
 """Pages: what one record of a collection holds, in memory, and what has changed since it was written.
 
-A record is an *image* of the whole page, or a delta (`respkv.storage.bitcask.chain`): operations on what was there before, in
-order. All of it is MessagePack.
+A record is an *image* of the whole page, or a delta (`respkv.storage.bitcask.chain`): operations on what was there
+before, in order. All of it is MessagePack.
 
 | page     | holds                                         | image                      | operations            |
 | -------- | --------------------------------------------- | -------------------------- | --------------------- |

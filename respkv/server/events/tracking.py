@@ -10,8 +10,8 @@ that is in doubt, after FLUSHALL for example, gets a null instead of keys. In br
 each changed key with one of its prefixes, those of a turn in one message. At most `keys_max` keys are remembered:
 beyond that the ones remembered longest are invalidated.
 
-NOLOOP: a client's own writes bear its mark (`respkv.shard.protocol.runs.BY_OP`), by which the leader that runs them tells them
-from others'. The key stays remembered.
+NOLOOP: a client's own writes bear its mark (`respkv.shard.protocol.runs.BY_OP`), by which the leader that runs them
+tells them from others'. The key stays remembered.
 """
 
 from __future__ import annotations

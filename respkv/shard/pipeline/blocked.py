@@ -1,8 +1,8 @@
 """The clients of this node that wait for a key of one shard to have something.
 
-The leader knows them by tickets (`respkv.shard.state.wait_queues`). When there is another one, or a link broke, this node gives it
-those that were not served before: it knows of whom entries have served by its own log, or else by what a leader said
-last. A node without a replica gives them again every few seconds.
+The leader knows them by tickets (`respkv.shard.state.wait_queues`). When there is another one, or a link broke, this
+node gives it those that were not served before: it knows of whom entries have served by its own log, or else by what a
+leader said last. A node without a replica gives them again every few seconds.
 
 Who has waited long enough is answered when the leader says that it was not served. Who gets an error meanwhile, or has
 gone, is taken from the line nevertheless, and what was taken for them is put back.

@@ -1,8 +1,8 @@
 """To the leader's node: what clients of another node write and read, and the replies that come back.
 
 A batch goes there as one message, and so do all reads of a loop turn. A batch names the term that it is meant for and
-is refused in any other: after a refusal no later batch of the same term can overtake it. `respkv.shard.pipeline.forward_server` is the
-other side.
+is refused in any other: after a refusal no later batch of the same term can overtake it.
+`respkv.shard.pipeline.forward_server` is the other side.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""On the leader's node: what other nodes ask for, on behalf of their clients (`respkv.shard.pipeline.forward_client`)."""
+"""On the leader's node: what other nodes ask for, on behalf of their clients
+(`respkv.shard.pipeline.forward_client`)."""
 
 from __future__ import annotations
 

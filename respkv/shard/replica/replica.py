@@ -1,7 +1,7 @@
 """A shard's replica on one node: data files, machine, Raft group and proposer, put together.
 
-`respkv.shard.replica.maintenance` sees to its files, `respkv.shard.replica.snapshots` copies them to followers that lag, and
-`respkv.shard.replica.repair` tells what happens if they are damaged.
+`respkv.shard.replica.maintenance` sees to its files, `respkv.shard.replica.snapshots` copies them to followers that
+lag, and `respkv.shard.replica.repair` tells what happens if they are damaged.
 """
 
 from __future__ import annotations

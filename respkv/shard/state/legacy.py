@@ -1,8 +1,8 @@
 """Entries of version 0.1.0: they hold commands, which every replica runs when it applies them.
 
 Such entries can stand in any journal. This module alone knows their form: one byte 0 and a MessagePack array `[now_ms,
-seed, origins, runs]`; in a long one the array is the head. The runs are those of `respkv.shard.protocol.runs`, and `[3, [[name,
-arg...]]]`, a transaction that watches keys.
+seed, origins, runs]`; in a long one the array is the head. The runs are those of `respkv.shard.protocol.runs`, and `[3,
+[[name, arg...]]]`, a transaction that watches keys.
 
 What they write must equal what version 0.1.0 wrote: whole records, and watched keys judged by their fingerprints.
 """

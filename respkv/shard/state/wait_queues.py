@@ -5,9 +5,9 @@ each key. Right behind a command, transaction or script that gives something to 
 leader runs the commands in its line, in the order in which they came, as long as the key has something. What they write
 and answer is in the same entry as what has woken them: all of it happens, or nothing.
 
-Tickets are in the leader's memory alone: `respkv.shard.pipeline.blocked` gives them to the next one. Whom entries have served is
-known to every replica, `_SERVED_MAX` of them, so that no leader serves a client twice. A leader that does not know
-enough says `UNKNOWN`.
+Tickets are in the leader's memory alone: `respkv.shard.pipeline.blocked` gives them to the next one. Whom entries have
+served is known to every replica, `_SERVED_MAX` of them, so that no leader serves a client twice. A leader that does not
+know enough says `UNKNOWN`.
 """
 
 from __future__ import annotations

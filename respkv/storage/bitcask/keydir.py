@@ -3,7 +3,8 @@
 A location is one int: `number << 44 | offset << 12 | size`, where `number` names an open data file (see `DataFile`),
 `offset` is the record's first byte and `size` its bytes, 4095 standing for "4095 or more: the record's header knows".
 Below 65,536 files an int of this kind takes 32 bytes, above a few bytes more; it never has more than 64 bits. A key
-whose value was changed in part has several records in use, and a longer int for them all: see `respkv.storage.bitcask.chain`.
+whose value was changed in part has several records in use, and a longer int for them all: see
+`respkv.storage.bitcask.chain`.
 
 Keys live in `buckets`, one dict each, so that a caller who buckets by hash slot can count, scan and move a slot's keys.
 Keys with an expiry are in `expires` as well; all others cost nothing there. The `hidden` buckets are for the caller's

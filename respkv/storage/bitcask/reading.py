@@ -1,7 +1,7 @@
 """Reading an open log by key: values as a whole, and long ones piece by piece with the caller's other work in between.
 
-Every record is verified before anything of it becomes an answer; only what lies in the tail (`respkv.storage.bitcask.tail`) was
-never away from memory.
+Every record is verified before anything of it becomes an answer; only what lies in the tail
+(`respkv.storage.bitcask.tail`) was never away from memory.
 """
 
 from __future__ import annotations

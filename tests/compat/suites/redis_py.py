@@ -19,9 +19,9 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.cluster import CLUSTER_PORT_OFFSET, running_cluster, running_redis
 from tests.compat.suites.report import Outcome, missing, save, scripts, show
 from tests.compat.suites.tcl import FAST, known_commands
+from tests.support.cluster import CLUSTER_PORT_OFFSET, running_cluster, running_redis
 
 FILES = [
     "test_commands.py", "test_cluster.py", "test_cluster_transaction.py", "test_pipeline.py", "test_pubsub.py",

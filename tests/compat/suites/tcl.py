@@ -26,8 +26,8 @@ from pathlib import Path
 
 from respkv.admin.client import Address, Client, ClientError, parse_info
 from respkv.config.tree import options
-from tests.cluster import NodeProcess, running_cluster, running_redis
 from tests.compat.suites.report import Outcome, missing, save, scripts, show
+from tests.support.cluster import NodeProcess, running_cluster, running_redis
 
 FILES = [
     "unit/type/string", "unit/type/incr", "unit/type/list", "unit/type/list-2", "unit/type/list-3", "unit/type/hash",

@@ -1,0 +1,143 @@
+"""What large collections leave behind when they are gone: it is found whatever has happened, and removed soon."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from respkv.admin.client import parse_info
+from respkv.keyspace.collections.orphans import PARTS_MAX, Orphans, remove_orphans
+from respkv.keyspace.collections.sets import SetValue
+from respkv.keyspace.system import PARTS_BUCKET
+from tests.support.one_shard import OneShard
+from tests.support.running import Wire, eventually, respkv
+
+
+@pytest.fixture
+def shard(tmp_path: Path) -> Iterator[OneShard]:
+    shard = OneShard(tmp_path)
+    yield shard
+    shard.cask.close()
+
+
+def parts(shard: OneShard) -> int:
+    return len(shard.cask.buckets[PARTS_BUCKET])
+
+
+def add(shard: OneShard, key: bytes, count: int) -> None:
+    for start in range(0, count, 1000):
+        shard([b"SADD", key, *[b"%d" % number for number in range(start, start + 1000)]])
+
+
+def sweep(shard: OneShard, orphans: Orphans, steps: int = 1 << 30) -> int:
+    """Removes what is found in so many steps; returns how much that was."""
+    removed = 0
+    for _, found in zip(range(steps), filter(None, orphans.find()), strict=False):
+        assert len(found) <= PARTS_MAX
+        with shard.batch():
+            removed += remove_orphans(shard.db, found)
+    return removed
+
+
+@pytest.mark.parametrize(
+    "command", ["DEL a", "SET a 1", "RENAME small a", "SUNIONSTORE a small", "PEXPIREAT a 1", "FLUSHDB"]
+)
+def test_what_is_left_of_a_collection_is_found_and_that_of_others_stays(shard: OneShard, command: str) -> None:
+    shard("SADD small 1 2 3")
+    add(shard, b"b", 5000)
+    kept = parts(shard)
+    add(shard, b"a", 5000)
+    orphans = Orphans(shard.cask, shard.db.pages.new_names)
+    assert sweep(shard, orphans) == 0
+    if command == "FLUSHDB":  # of one database among others
+        with shard.batch():
+            shard.db.database(1).set_string(b"k", b"v")
+        kept = 0
+    gone = parts(shard) - kept
+    shard(command)
+    assert sweep(shard, orphans) == gone
+    assert parts(shard) == kept
+    if kept:
+        value = shard.db.collection(SetValue, b"b")
+        assert value is not None
+        assert len(value) == len(list(value.fields())) == 5000
+
+
+def test_a_collection_that_was_renamed_or_written_meanwhile_keeps_its_parts(shard: OneShard) -> None:
+    add(shard, b"a", 5000)
+    orphans, before = Orphans(shard.cask, shard.db.pages.new_names), parts(shard)
+    steps = orphans.find()
+    next(steps)
+    shard("RENAME a b")
+    assert not any(steps)
+    assert not any(orphans.find())
+    add(shard, b"b", 9000)
+    shard.cask.merge()
+    assert not any(orphans.find())
+    assert parts(shard) > before
+    assert shard("SCARD b") == 9000
+
+
+def test_collections_that_became_large_since_are_known(shard: OneShard) -> None:
+    """Without going over all parts for it."""
+    orphans = Orphans(shard.cask, shard.db.pages.new_names)
+    add(shard, b"a", 5000)
+    assert sweep(shard, orphans) == 0
+    for number in range(3):
+        add(shard, b"b%d" % number, 5000)
+        shard(b"RENAME b%d c" % number)
+    gone = parts(shard)
+    shard("DEL a")
+    shard("DEL c")
+    assert sweep(shard, orphans) == gone
+    assert sweep(shard, orphans) == parts(shard) == 0
+
+
+def test_a_removal_that_was_broken_off_is_finished(shard: OneShard) -> None:
+    add(shard, b"a", 200_000)
+    everything = parts(shard)
+    assert everything > 2 * PARTS_MAX
+    shard("DEL a")
+    assert sweep(shard, Orphans(shard.cask, shard.db.pages.new_names), steps=1) == PARTS_MAX
+    assert sweep(shard, Orphans(shard.cask, shard.db.pages.new_names)) == everything - PARTS_MAX
+    assert parts(shard) == 0
+
+
+def keys_bytes(wire: Wire) -> int:
+    """What keys take in memory, parts included."""
+    return int(parse_info(bytes(wire("INFO memory")).decode())["used_memory_keys"])  # type: ignore[call-overload]
+
+
+def add_by_wire(wire: Wire, key: bytes, count: int) -> None:
+    for start in range(0, count, 10_000):
+        assert wire([b"SADD", key, *[b"%d" % number for number in range(start, start + 10_000)]]) == 10_000
+
+
+def test_a_node_removes_them_within_seconds_and_after_a_restart(tmp_path: Path) -> None:
+    with respkv(tmp_path) as port, Wire(port) as wire:
+        for key in (b"a", b"b"):
+            add_by_wire(wire, key, 200_000)
+        full = keys_bytes(wire)
+        wire.send("DEL a", "INFO memory")
+        assert wire.reply() == 1
+        after = parse_info(bytes(wire.reply()).decode())  # type: ignore[call-overload]
+        assert int(after["used_memory_keys"]) > 0.6 * full, "DEL must leave the parts to the background task"
+        eventually(lambda: keys_bytes(wire) < 0.6 * full)
+        assert wire("DEL b") == 1
+    with respkv(tmp_path) as port, Wire(port) as wire:
+        eventually(lambda: keys_bytes(wire) < 0.05 * full)
+
+
+def test_eviction_waits_for_the_memory_of_what_it_has_chosen(tmp_path: Path) -> None:
+    """Otherwise more and more would go."""
+    with respkv(tmp_path) as port, Wire(port) as wire:
+        for key in (b"a", b"b", b"c", b"d"):
+            add_by_wire(wire, key, 100_000)
+        full = keys_bytes(wire)
+        wire([b"CONFIG", b"SET", b"maxmemory-policy", b"allkeys-random", b"maxmemory", b"%d" % (0.95 * full)])
+        eventually(lambda: keys_bytes(wire) < 0.8 * full)
+        time.sleep(0.5)
+        assert wire("DBSIZE") == 3

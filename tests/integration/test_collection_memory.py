@@ -1,0 +1,262 @@
+"""The memory that collections in use take: what is counted, who gets how much of it, and what goes first."""
+
+from __future__ import annotations
+
+import gc
+import random
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from respkv.admin.client import parse_info
+from respkv.fileio.checksum import crc32
+from respkv.keyspace.collections.hashes import HashValue
+from respkv.keyspace.collections.lists import ListValue
+from respkv.keyspace.collections.memory import Pages
+from respkv.keyspace.collections.pages import Part
+from respkv.keyspace.collections.tree import Root
+from respkv.keyspace.values import InDoubt
+from respkv.server.limits.eviction import COLLECTIONS_BYTES_MIN, share_out
+from respkv.storage.record import Record
+from tests.support.one_shard import OneShard
+from tests.support.running import Wire, eventually, respkv
+
+
+@pytest.fixture
+def shard(tmp_path: Path) -> Iterator[OneShard]:
+    shard = OneShard(tmp_path)
+    yield shard
+    shard.cask.close()
+
+
+def fill(shard: OneShard, count: int, fields: int = 10) -> None:
+    for number in range(count):
+        with shard.batch():
+            value = shard.db.changing(HashValue, b"h%d" % number)
+            for field in range(fields):
+                value.put(b"%d" % field, b"value")
+
+
+@pytest.mark.parametrize(("count", "fields"), [(300, 10), (1, 5000)])
+def test_collections_in_use_count_until_they_are_gone(shard: OneShard, count: int, fields: int) -> None:
+    pages = shard.db.pages
+    fill(shard, count, fields)
+    full = pages.used_bytes
+    assert 100 < full / (count * fields) < 300
+    fill(shard, count, fields)
+    assert pages.used_bytes == pytest.approx(full, rel=0.2)
+    for number in range(count):
+        shard(b"DEL h%d" % number)
+    assert pages.used_bytes == 0
+    fill(shard, count, fields)
+    shard("FLUSHALL")
+    assert pages.used_bytes == 0
+
+
+def test_what_was_used_lately_stays_when_memory_is_short(shard: OneShard) -> None:
+    fill(shard, 300)
+    pages, each = shard.db.pages, shard.db.pages.used_bytes // 300
+    pages.limit(100 * each)
+    for number in range(300):
+        assert shard(b"HGET h%d 1" % number) == b"value"
+        assert pages.used_bytes <= 102 * each
+    held = [number for number in range(300) if pages.holds(b"h%d" % number)]
+    assert 50 <= len(held) <= 102
+    assert held[-1] == 299
+    pages.limit(0)
+    while pages.free(10 * each):
+        pass
+    assert pages.used_bytes == 0
+
+
+def test_of_a_large_collection_stays_what_is_used(shard: OneShard, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Though it takes more memory than there is."""
+    fill(shard, 1, fields=20_000)
+    pages = shard.db.pages
+    pages.limit(pages.used_bytes * 2 // 3)
+    fields = sorted((b"%d" % field for field in range(20_000)), key=crc32)[:5000]  # a quarter of its pages
+    for field in fields * 2:
+        assert shard([b"HGET", b"h0", field]) == b"value"
+    read: list[bytes] = []
+    versions = shard.cask.versions
+    monkeypatch.setattr(shard.cask, "versions", lambda key, bucket: read.append(key) or versions(key, bucket))
+    for number in range(30):
+        for field in fields[::10]:
+            assert shard([b"HGET", b"h0", field]) == b"value"
+        assert shard([b"HGET", b"h0", b"%d" % number]) == b"value"  # any other
+    assert len(read) <= 30
+
+
+def test_of_a_large_list_few_parts_are_unpacked(shard: OneShard) -> None:
+    """Whatever is read and changed."""
+    pages, rng, items = shard.db.pages, random.Random(3), [b"item:%d" % number for number in range(60_000)]
+    for start in range(0, len(items), 1000):
+        shard([b"RPUSH", b"l", *items[start : start + 1000]])
+    for step in range(200):
+        at = rng.randrange(len(items))
+        match step % 5:
+            case 0:
+                shard([b"LINSERT", b"l", b"BEFORE", items[at], b"new:%d" % step])
+                items.insert(at, b"new:%d" % step)
+            case 1:
+                assert shard(b"LPOP l 300") == items[:300]
+                del items[:300]
+            case 2:
+                assert shard([b"LREM", b"l", b"1", items[at]]) == 1
+                del items[at]
+            case _:
+                assert shard(b"LRANGE l %d %d" % (at, at + 700)) == items[at : at + 701]
+    with shard.batch():  # parts change, and become short and few, that were packed meanwhile
+        value = shard.db.changing(ListValue, b"l")
+        value.remove([at for at in range(len(items) - 1, -1, -1) if at % 100 > 4])
+        items = [item for at, item in enumerate(items) if at % 100 <= 4]
+    assert shard(b"LRANGE l 0 -1") == items
+    root = pages.applied(b"l")
+    assert isinstance(root, Root)
+    parts = [part for part in (*root.parts.values(), *root.older.values()) if isinstance(part, Part)]
+    assert sum(map(len, parts)) == len(items)
+
+
+def test_parts_of_a_list_are_packed(shard: OneShard) -> None:
+    for start in range(0, 60_000, 1000):
+        shard([b"RPUSH", b"l", *[b"item:%010d" % number for number in range(start, start + 1000)]])
+    shard(b"LRANGE l 0 -1")
+    root = shard.db.pages.applied(b"l")
+    assert isinstance(root, Root)
+    parts = [part for part in (*root.parts.values(), *root.older.values()) if isinstance(part, Part)]
+    assert len(parts) > 100
+    assert sum(bool(part.data) for part in parts) <= 64
+    assert shard.db.pages.used_bytes < 22 * len(root)
+
+
+def test_what_is_written_of_a_large_collection_counts(shard: OneShard) -> None:
+    """What is more than 1 MiB goes into the log in pieces."""
+    for start in range(0, 60_000, 1000):
+        shard([b"RPUSH", b"l", *[b"item:%010d" % number for number in range(start, start + 1000)]])
+    shard.db.begin()
+    shard.db.copy(b"l", b"m")
+    changes = shard.db.end()
+    written = sum(len(state.value) for state in changes.batch.changes.values() if isinstance(state, Record))
+    assert 60_000 * 15 < written <= changes.value_bytes + 100
+    shard.db.forget_run()
+
+
+def test_memory_comes_back_in_slices(shard: OneShard) -> None:
+    fill(shard, 1, fields=30_000)
+    pages, full = shard.db.pages, shard.db.pages.used_bytes
+    shard("DEL h0")
+    assert pages.used_bytes == 0
+    slices = 1
+    while pages.free(full // 10):
+        slices += 1
+    assert 5 < slices <= 12
+
+
+@pytest.mark.parametrize("value_bytes", [10, 300, 1000, 6000])
+def test_what_is_added_is_not_written_over_and_over(shard: OneShard, value_bytes: int) -> None:
+    """Whatever the size of the values: pages of a few long ones are full."""
+    before, count = shard.cask.written_bytes, 2_000_000 // (value_bytes + 40)
+    for start in range(0, count, 50):
+        words = [(b"field:%d" % number, b"v" * value_bytes) for number in range(start, start + 50)]
+        shard([b"HSET", b"k", *[word for pair in words for word in pair]])
+    assert shard.cask.written_bytes - before < 5 * count * (value_bytes + 40)
+
+
+def test_what_is_counted_is_what_is_held_whatever_happens(shard: OneShard) -> None:
+    pages, rng = shard.db.pages, random.Random(5)
+    fill(shard, 6, fields=3000)
+    full = pages.used_bytes
+    for step in range(600):
+        key, other = rng.sample(range(6), 2)
+        match rng.randrange(12):
+            case 0:
+                shard(b"RENAME h%d h%d" % (key, other))
+            case 1:
+                shard(b"DEL h%d" % key)
+            case 2:
+                pages.limit(rng.choice((0, full // 10, full // 2, 2 * full)))
+            case 3 | 4:
+                shard([b"HSET", b"h%d" % key, *[b"%d" % word for word in range(2 * rng.randrange(1, 1000))]])
+            case _:
+                shard(b"HINCRBY h%d n%d 1" % (key, step))
+                shard(b"HGET h%d %d" % (key, rng.randrange(3000)))
+        held = [*pages._newer.values(), *pages._older.values()]
+        roots = [page for page in held if isinstance(page, Root)]
+        held += [page for root in roots for page in (*root.parts.values(), *root.older.values())]
+        assert pages.used_bytes == sum(page.counted_bytes for page in held), step
+
+
+def test_the_garbage_collector_has_nothing_to_do_with_pages(shard: OneShard) -> None:
+    """It would stop the node for as long as it looks at a million of them."""
+
+    def known() -> int:
+        all_dicts = {dict} if sys.version_info >= (3, 14) else set()  # it knows them whatever they hold
+        return sum(type(each) not in all_dicts for each in gc.get_objects())
+
+    before = known()
+    fill(shard, 2000)
+    shard.db.pages.clear()
+    while shard.db.pages.free(1 << 20):
+        pass
+    for number in range(2000):
+        assert shard(b"HGET h%d 1" % number) == b"value"
+    assert known() < before + 1000
+
+
+def test_nobody_reads_what_is_not_applied_however_little_memory_there_is(shard: OneShard) -> None:
+    db = shard.db
+    fill(shard, 3)
+    db.pages.limit(0)
+    db.begin()
+    for number in range(3):
+        db.changing(HashValue, b"h%d" % number).put(b"1", b"new")
+    changes = db.end()
+    for number in range(3):
+        with pytest.raises(InDoubt):
+            db.collection(HashValue, b"h%d" % number)
+    db.append(db.cask.applied + 1, 1, db.now_ms, changes.batch.columns(), changes)
+    assert [shard(b"HGET h%d 1" % number) for number in range(3)] == [b"new"] * 3
+
+
+class OneOfSeveral(Pages):
+    def __init__(self, used_bytes: int) -> None:
+        self._newer_bytes, self._older_bytes = used_bytes, 0
+
+    def limit(self, memory_bytes: int) -> None:
+        self.limited_to = memory_bytes
+
+
+@pytest.mark.parametrize(
+    ("room", "used", "limits"),
+    [
+        (100, [0, 0], [100, 100]), (100, [60, 10], [90, 40]), (100, [150, 50], [75, 25]), (-5, [7, 0], [1, 1]),
+        (-5, [0, 0], [1, 1]),
+    ],
+)  # fmt: skip
+def test_a_shard_may_take_what_others_leave(room: int, used: list[int], limits: list[int]) -> None:
+    mib = COLLECTIONS_BYTES_MIN
+    shards = [OneOfSeveral(each * mib) for each in used]
+    share_out(room * mib, shards)
+    assert [pages.limited_to for pages in shards] == [each * mib for each in limits]
+
+
+def used(wire: Wire, what: str) -> int:
+    return int(parse_info(bytes(wire("INFO memory")).decode())[f"used_memory_{what}"])  # type: ignore[call-overload]
+
+
+def test_collections_in_memory_give_way_to_keys(tmp_path: Path) -> None:
+    """Without a key being evicted or a write refused."""
+    with respkv(tmp_path) as port, Wire(port) as wire:
+        for number in range(200):
+            wire([b"HSET", b"h%d" % number, *[b"%d" % word for word in range(1000)]])
+        keys, collections = used(wire, "keys"), used(wire, "collections")
+        assert collections > 10 << 20 > 10 * keys
+        wire([b"CONFIG", b"SET", b"maxmemory", b"%d" % (keys + (5 << 20)), b"maxmemory-policy", b"allkeys-lru"])
+        eventually(lambda: used(wire, "collections") <= 5 << 20)
+        assert wire("DBSIZE") == 200
+        assert wire("SET more 1") == b"OK"
+        wire("CONFIG SET maxmemory 0 collection-memory 0")
+        eventually(lambda: used(wire, "collections") <= 4 * COLLECTIONS_BYTES_MIN)
+        assert wire("HGET h7 10") == b"11"

@@ -1,0 +1,82 @@
+"""Commands that need a damaged record: another replica runs them, or they alone fail if there is none."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from respkv.node.node import Node
+from tests.integration.test_scheduler import cluster
+from tests.support.nodes import Waiter, alone, serving
+from tests.support.one_leader import damage
+
+LONG = b"x" * 9000
+
+
+class Asked(Waiter):
+    """Knows which command got which reply."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.answers: dict[int, object] = {}
+
+    def put(self, token: int, value: object) -> None:
+        self.answers[token] = value
+
+
+async def run(node: Node, *commands: list[bytes]) -> dict[int, object]:
+    """The replies to commands of one client of `node`, by position."""
+    part = Asked()
+    for token, args in enumerate(commands):
+        node.proposers[0].write(part, token, args)
+    await part.wait()
+    return part.answers
+
+
+@pytest.mark.parametrize(
+    "needs",
+    [
+        [b"GETDEL", b"bad"],
+        [b"SETRANGE", b"bad", b"10", b"y"],  # changed in part
+        [b"SETRANGE", b"bad", b"10", b"y" * 6000],  # so much of it that the whole is written
+        [b"PEXPIREAT", b"bad", b"9000000000000000000"],  # this late only a whole string can expire
+    ],
+    ids=lambda args: f"{args[0].decode()} {len(args[-1])}",
+)
+def test_of_commands_that_run_together_only_those_fail_that_need_what_is_damaged(
+    tmp_path: Path, needs: list[bytes]
+) -> None:
+    async def scenario() -> None:
+        async with serving(alone(tmp_path, **{"read-cache-bytes": "0"})) as (node,):
+            await run(node, [b"APPEND", b"bad", LONG], [b"INCR", b"good"])
+            await run(node, [b"SETRANGE", b"bad", b"0", b"x"])  # now it is known how long it is
+            damage(node.replicas[0].cask, LONG)
+            answers = await run(node, [b"INCR", b"good"], needs, [b"INCR", b"good"])
+            assert (answers[0], answers[2]) == (2, 3)
+            if needs[-1] == b"y":
+                assert answers[1] == len(LONG)
+            else:
+                assert "damaged" in str(answers[1])
+            assert await run(node, [b"DEL", b"bad"], [b"INCR", b"good"]) == {0: 1, 1: 4}
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("data", [b"y" * 6000, b"y"], ids=len)
+def test_what_is_damaged_on_the_leader_is_written_by_the_next(tmp_path: Path, data: bytes) -> None:
+    async def scenario() -> None:
+        async with serving(*cluster(tmp_path)) as nodes:
+            (leader,) = [node for node in nodes if node.proposers[0].leads]
+            await run(leader, [b"APPEND", b"bad", LONG])
+            await run(leader, [b"SETRANGE", b"bad", b"0", b"x"])
+            damage(leader.replicas[0].cask, LONG)
+            written = [b"SETRANGE", b"bad", b"10", data]
+            answers = await asyncio.gather(*(run(node, [b"INCR", b"good"], written) for node in nodes))
+            assert sorted(one[0] for one in answers) == [1, 2, 3]  # type: ignore[type-var]
+            assert [one[1] for one in answers] == [len(LONG)] * 3
+            whole = LONG[:10] + data + LONG[10 + len(data) :]
+            assert await run(leader, [b"GETDEL", b"bad"]) == {0: whole}
+
+    asyncio.run(scenario())

@@ -1,0 +1,183 @@
+"""How many files a node may open, and what that means for its clients."""
+
+from __future__ import annotations
+
+import os
+import resource
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import MagicMock
+
+import pytest
+
+from respkv.admin.client import parse_info
+from respkv.config import Config, ConfigError, Live, load
+from respkv.node import fd_budget
+from respkv.node.fd_budget import CLIENTS_MIN, SPARES, SparingDisk
+from respkv.server.limits.maxclients import Places
+from tests.support.running import HOST, Wire, _started, eventually, free_ports
+
+LIMITS = """
+import resource, sys
+from respkv.node.fd_budget import allowed
+resource.setrlimit(resource.RLIMIT_NOFILE, tuple(map(int, sys.argv[1:])))
+print(allowed(), *resource.getrlimit(resource.RLIMIT_NOFILE))
+"""
+REFUSED = b"-ERR max number of clients reached\r\n"
+
+
+def test_as_many_files_are_allowed_as_can_be() -> None:
+    done = subprocess.run([sys.executable, "-c", LIMITS, "100", "300"], capture_output=True, text=True, check=True)
+    assert done.stdout.split() == ["300"] * 3
+
+
+@pytest.fixture
+def config(monkeypatch: pytest.MonkeyPatch) -> Config:
+    """Of a node alone that may open 1000 files."""
+    monkeypatch.setattr(fd_budget, "allowed", lambda: 1000)
+    return load(environ={}, flags={})
+
+
+def test_clients_get_what_files_leave_but_never_more_than_was_asked_for(config: Config) -> None:
+    live = Live(config)
+    live.guard(lambda _config: pytest.fail("nobody has asked for anything") if not asked else None)
+    asked = False
+    replica: Any = SimpleNamespace(cask=SimpleNamespace(files=range(0)), proposer=MagicMock())
+    places = Places(live, [replica])
+    most = live.config.maxclients
+    assert 500 < most < 1000
+    for replica.cask.files, wanted in ((range(100), most - 100), (range(5000), CLIENTS_MIN), (range(50), most - 50)):
+        places.look()
+        assert live.config.maxclients == wanted
+    assert not live.changed  # CONFIG REWRITE would keep it
+    asked = True
+    with pytest.raises(ConfigError, match=f"number of clients, try with {most - 50}$"):
+        live.set({"maxclients": str(most)})
+    live.set({"maxclients": "300"})
+    asked = False
+    for replica.cask.files, wanted in ((range(0), 300), (range(900), CLIENTS_MIN), (range(0), 300)):
+        places.look()
+        assert live.config.maxclients == wanted
+    assert live.changed == {"maxclients"}
+
+
+def test_other_nodes_and_snapshots_for_them_need_some_too(config: Config) -> None:
+    cluster = {"cluster-nodes": "n1=127.0.0.1:7001,n2=127.0.0.1:7002", "cluster-secret": "s", "node": "n1"}
+    several = load(environ={}, flags=cluster)
+    assert fd_budget.clients_max(several, 0) < fd_budget.clients_max(config, 0) - 100
+    assert fd_budget.clients_max(several, 50) < fd_budget.clients_max(several, 0) - 100
+
+
+def test_a_start_is_refused_where_not_even_a_few_clients_have_room(
+    config: Config, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    config = load(environ={}, flags={"dir": str(tmp_path)})
+    monkeypatch.setattr(fd_budget, "allowed", lambda: 100)
+    with pytest.raises(ConfigError) as refused:
+        fd_budget.check(config)
+    start, _, least = str(refused.value).rpartition(" ")
+    assert start == "ulimit -n: 100 is not enough for the server to start, increase it to at least"
+    monkeypatch.setattr(fd_budget, "allowed", lambda: int(least))
+    fd_budget.check(config)
+    assert fd_budget.has_room(config, 0)
+    (tmp_path / "shard-0").mkdir()
+    (tmp_path / "shard-0" / "000001.0.data").touch()
+    fd_budget.check(config)  # it could run until now, and is to be read again
+    assert not fd_budget.has_room(config, 1)
+
+
+@contextmanager
+def no_descriptor_left() -> Iterator[None]:
+    """Whoever wants one must wait for one that is closed."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    highest = max(int(entry.name) for entry in Path("/proc/self/fd").iterdir())
+    resource.setrlimit(resource.RLIMIT_NOFILE, (highest + 1, hard))
+    taken = []
+    try:
+        while True:
+            taken.append(os.open(os.devnull, os.O_RDONLY))
+    except OSError:
+        yield
+    finally:
+        for fd in taken:
+            os.close(fd)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+def test_files_can_be_opened_when_clients_have_taken_all_descriptors(tmp_path: Path) -> None:
+    disk, used = SparingDisk(), []
+    disk.on_use = lambda: used.append(1)
+    opened = []
+    with no_descriptor_left():
+        for number in range(SPARES - 1):
+            opened.append(disk.create(tmp_path / str(number)))
+        disk.sync_dir(tmp_path)
+        opened.append(disk.open(tmp_path / "0"))  # that which the directory has given back
+        assert len(used) == SPARES
+        with pytest.raises(OSError, match="Too many open files"):
+            disk.create(tmp_path / "one more")
+        assert disk.refill() == SPARES
+        os.close(opened.pop())
+        assert disk.refill() == SPARES - 1
+    assert disk.refill() == 0
+    disk.release()
+    for fd in opened:
+        os.close(fd)
+
+
+@contextmanager
+def node(directory: Path, files_max: int, *options: str) -> Iterator[int]:
+    """The port of a node that may open so many files."""
+    port = free_ports(1)
+    limited = ["sh", "-c", f'ulimit -n {files_max}; exec "$0" "$@"']
+    server = [sys.executable, "-m", "respkv", "server", "--dir", str(directory / "data"), "--port", str(port)]
+    with _started([([*limited, *server, *options], port)], directory):
+        yield port
+
+
+def test_clients_of_all_doors_count_together_and_who_is_too_many_is_told(tmp_path: Path) -> None:
+    path = str(tmp_path / "socket")
+    with node(tmp_path, 200, "--unixsocket", path) as port, Wire(port) as wire, ExitStack() as stack:
+        most = int(wire("CONFIG GET maxclients")[1])  # type: ignore[index]
+        assert CLIENTS_MIN < most < 150
+
+        def clients() -> dict[str, str]:
+            return parse_info(bytes(wire("INFO clients")).decode())  # type: ignore[call-overload]
+
+        assert clients()["maxclients"] == str(most)
+        eventually(lambda: clients()["connected_clients"] == "1")
+        for number in range(most - 1):
+            if number % 3:
+                stack.enter_context(socket.create_connection((HOST, port + number % 3 // 2 * 1000)))
+            else:
+                stack.enter_context(socket.socket(socket.AF_UNIX)).connect(path)
+        eventually(lambda: clients()["connected_clients"] == str(most))
+        for _ in range(300):  # more than there are descriptors
+            with Wire(port) as other:
+                assert other.rest() == REFUSED
+        assert wire("SET key value") == b"OK"
+
+
+def test_files_that_come_to_need_more_get_it_from_idle_clients_and_writes_end_before_the_node(tmp_path: Path) -> None:
+    small = ("--segment-bytes", "64kb", "--journal-segment-bytes", "64kb", "--journal-keep-bytes", "1mb")
+    with node(tmp_path, 250, *small) as port, ExitStack() as stack, Wire(port) as wire:
+        most = int(wire("CONFIG GET maxclients")[1])  # type: ignore[index]
+        for _ in range(most - 1):
+            stack.enter_context(socket.create_connection((HOST, port)))
+        replies = []
+        for number in range(2000):
+            replies.append(wire([b"SET", b"key:%d" % number, b"v" * 30_000]))
+            if replies[-1] != b"OK":
+                break
+        assert str(replies[-1]).startswith("MISCONF writes are refused: more data files need a higher 'ulimit -n'")
+        assert wire("GET key:0") == b"v" * 30_000
+        eventually(lambda: wire("CONFIG GET maxclients") == [b"maxclients", b"%d" % CLIENTS_MIN])
+    with node(tmp_path, 250, *small) as port, Wire(port) as wire:
+        assert wire("GET key:0") == b"v" * 30_000
+        assert wire("DBSIZE") == len(replies) - 1

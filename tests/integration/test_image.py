@@ -1,0 +1,101 @@
+"""conf/Dockerfile: clients from outside the container are served, and its health check says whether they are."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import socketserver
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from respkv import errors, health
+from respkv.config import Config, load
+from respkv.config.environment import CONFIG_VARIABLE
+from respkv.config.live import Live
+from respkv.server.auth.access import Access
+from tests.integration.test_cli import free_ports
+
+ROOT = Path(__file__).parents[2]
+DOCKERFILE = (ROOT / "conf" / "Dockerfile").read_text()
+
+
+def image_config(**variables: str) -> Config:
+    """What a node of the image runs with, and `-e` with further variables."""
+    environ = dict(pair.split("=", 1) for pair in shlex.split(re.findall(r"^ENV (.*)$", DOCKERFILE, re.M)[0]))
+    copied = dict(line.split()[:0:-1] for line in re.findall(r"^COPY conf/.*$", DOCKERFILE, re.M))
+    return load(ROOT / copied[environ[CONFIG_VARIABLE]], environ | variables)
+
+
+def test_the_image_serves_clients_from_outside_and_warns_that_nobody_is_kept_out() -> None:
+    config = image_config()
+    assert not config.protected_mode
+    assert config.bind_addresses == ("0.0.0.0", "-::")
+    assert "whoever reaches" in str(warning(config))
+    assert warning(image_config(RESPKV_REQUIREPASS="secret")) is None
+
+
+def test_a_node_says_at_its_start_whom_it_turns_away() -> None:
+    assert warning(load(environ={})) is None
+    assert warning(load(environ={}, flags={"bind": "127.0.0.1 -::1"})) is None
+    assert "only clients of this machine" in str(warning(load(environ={}, flags={"bind": "127.0.0.1 10.0.0.1"})))
+
+
+def warning(config: Config) -> str | None:
+    access = Access(Live(config), {})
+    access.known = True
+    return access.warning()
+
+
+@contextmanager
+def answering(reply: bytes) -> Iterator[int]:
+    """The port of a server that has one answer to everything."""
+
+    class Handler(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            if self.request.recv(100):
+                self.request.sendall(reply)
+
+    with socketserver.TCPServer(("127.0.0.1", free_ports(1)), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield server.server_address[1]
+        server.shutdown()
+
+
+@pytest.mark.parametrize(
+    ("reply", "problem"),
+    [
+        ("HTTP/1.1 200 OK\r\n\r\nok", None),
+        ("HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\n\r\nstopping", "not ready: stopping"),
+        (f"-{errors.protected_mode()}", "DENIED"),
+        (f"-{errors.max_clients()}", "ERR max number of clients reached"),
+        ("", "the server closed"),
+    ],
+)
+def test_who_serves_clients_is_healthy(reply: str, problem: str | None) -> None:
+    with answering(reply.encode() + b"\r\n" if reply else b"") as port:
+        found = health.problem(Config(port=port), "127.0.0.1")
+    assert found == problem if problem is None else str(found).startswith(problem)
+
+
+def test_a_node_that_is_not_there_is_not_healthy() -> None:
+    assert "cannot connect" in str(health.problem(Config(port=free_ports(1)), "127.0.0.1"))
+
+
+def test_the_health_check_looks_where_the_node_was_told_to_listen(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = ["/sbin/docker-init", "--", "/opt/respkv/bin/python", "/opt/respkv/bin/respkv", "server"]
+    file = tmp_path / "own.toml"
+    file.write_text("port = 7002")
+    monkeypatch.delenv(CONFIG_VARIABLE, raising=False)
+    assert health.configuration(node).port == 6379
+    assert health.configuration([*node, "--cluster-nodes", "n1=one.test:7000", "--maxclients=9"]).port == 7000
+    assert health.configuration([*node, "--config", str(file)]).port == 7002
+    monkeypatch.setenv(CONFIG_VARIABLE, str(file))
+    assert health.configuration(node).port == 7002
+    monkeypatch.setenv("RESPKV_PORT", "7003")
+    assert health.configuration(node).port == 7003

@@ -1,0 +1,86 @@
+"""Who changes a bit of a long string has a few bytes written and sent, on every node and however often it restarts."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from respkv.cluster.slots import slot_of
+from respkv.fileio.disk import Disk
+from respkv.node.node import Node
+from tests.integration.test_corrupt_records import run
+from tests.integration.test_scheduler import cluster
+from tests.support.nodes import Waiter, alone, serving
+from tests.unit.cluster.test_peers import until
+
+VALUE_BYTES = 64 << 20
+KEY = b"bitmap"
+
+
+class Written:
+    """What nodes of this process write to files, by the directory that these are in, and send to each other."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._bytes: Counter[str] = Counter()
+        self._longest = 0
+        write = Disk.write
+
+        def counted(disk: Disk, fd: int, data: bytes | memoryview, offset: int) -> None:
+            self._bytes[Path(f"/proc/self/fd/{fd}").readlink().parent.name] += len(data)
+            self._longest = max(self._longest, len(data))
+            write(disk, fd, data, offset)
+
+        monkeypatch.setattr(Disk, "write", counted)
+        monkeypatch.setattr(Disk, "clear", lambda *_: None)  # zeros in journal segments to come
+
+    async def by_setting_bits(self, nodes: list[Node], bits: dict[int, int], at_once: int) -> None:
+        """Has a node set them, so many in one go, and looks at what that takes."""
+        await until(lambda: len({node.replicas[0].machine.applied for node in nodes}) == 1, 20)
+        self._bytes.clear()
+        self._longest = 0
+        sent = -sum(node.peers.counts.sent_bytes for node in nodes)
+        commands = [[b"SETBIT", KEY, b"%d" % offset, b"%d" % bit] for offset, bit in bits.items()]
+        for first in range(0, len(commands), at_once):
+            some = commands[first : first + at_once]
+            assert list((await run(nodes[0], *some)).values()) == [0] * len(some)
+        await until(lambda: len({node.replicas[0].machine.applied for node in nodes}) == 1, 20)
+        sent += sum(node.peers.counts.sent_bytes for node in nodes)
+        assert self._bytes.keys() == {"journal", "shard-0"}
+        assert max(self._bytes.values()) / len(nodes) / len(bits) < 500
+        assert self._longest < VALUE_BYTES / 1000
+        assert sent / len(bits) < 500 * (len(nodes) - 1) + 1
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_thousand_changed_bits_never_cost_the_whole_string(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int
+) -> None:
+    written, places = Written(monkeypatch), random.Random(count).sample(range(8 * VALUE_BYTES), 1000)
+    configs = cluster(tmp_path) if count > 1 else [alone(tmp_path, **{"cluster-shards": "1"})]
+
+    async def scenario() -> None:
+        async with serving(*configs) as nodes:
+            part = Waiter()
+            nodes[0].proposers[0].join(part)
+            nodes[0].proposers[0].put(slot_of(KEY), KEY, bytes(VALUE_BYTES))
+            await part.wait()
+            await written.by_setting_bits(nodes, dict.fromkeys(places[:500], 1), at_once=1)
+        async with serving(*configs) as nodes:
+            await written.by_setting_bits(nodes, dict.fromkeys(places[500:900], 1), at_once=1)
+            monkeypatch.setattr("respkv.keyspace.strings.HELD_BYTES_MAX", 0)
+            for node in nodes:
+                node.replicas[0].machine.db._strings.take(KEY)
+            await written.by_setting_bits(nodes, dict.fromkeys(places[900:], 1), at_once=25)
+            wanted = bytearray(VALUE_BYTES)
+            for place in places:
+                wanted[place >> 3] |= 0x80 >> (place & 7)
+            for node in nodes:
+                found = node.replicas[0].cask.get(KEY)
+                assert found is not None
+                assert found.value == wanted
+
+    asyncio.run(scenario())

@@ -1,0 +1,51 @@
+"""A working directory may hold what it likes: processes of this package take their modules from elsewhere."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from respkv.system import launch
+from tests.support.running import ROOT, Wire, eventually, free_ports
+
+NAMES = ("queue", "random", "typing", "signal", "rich", "structlog")
+
+
+@pytest.fixture
+def theirs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """The working directory: files of somebody's own, with names that this package imports."""
+    for name in NAMES:
+        (tmp_path / f"{name}.py").write_text(f"raise SystemExit('{name} of the working directory')\n")
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+def test_what_is_launched_is_this_package_and_takes_nothing_from_the_working_directory(theirs: Path) -> None:
+    other = theirs / "respkv"
+    other.mkdir()
+    (other / "__init__.py").write_text("raise SystemExit('another respkv')\n")
+    done = subprocess.run(launch.command("respkv", "--version"), capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert done.stdout.startswith("respkv ")
+
+
+def test_a_cluster_runs_where_files_are_named_like_modules(theirs: Path) -> None:
+    port = free_ports(1)
+    command = [sys.executable, "-m", "respkv", "cluster", "data", "--nodes", "1", "--port", str(port)]
+    out = theirs / "out"
+    with out.open("wb") as file:
+        process = subprocess.Popen(command, env=os.environ | {"PYTHONPATH": str(ROOT)}, stdout=file, stderr=file)
+    try:
+        eventually(lambda: process.poll() is not None or b"Ctrl-C stops" in out.read_bytes())
+        assert process.poll() is None, out.read_text()
+        with Wire(port) as wire:
+            assert wire("SET key value") == b"OK"
+    finally:
+        process.terminate()
+        process.wait(30)
+    assert process.returncode == 0

@@ -1,0 +1,169 @@
+"""Processes in odd surroundings: without standard streams, with limits, with a umask that allows everything."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from respkv.cli import main
+from respkv.cli.supervisor import node_environment
+from respkv.config import ConfigError
+from respkv.fileio.disk import Disk
+from respkv.system.threads import THREADS, check_threads
+from tests.support.running import ROOT, Wire, eventually, free_ports
+
+ENVIRONMENT = {key: value for key, value in os.environ.items() if key != "PYTHONUNBUFFERED"} | {"PYTHONPATH": str(ROOT)}
+ALL_CLOSED = "<&- >&- 2>&-"
+
+
+def in_shell(redirections: str, *command: str, before: str = "") -> list[str]:
+    return ["sh", "-c", f'{before} exec "$@" {redirections}', "sh", sys.executable, *command]
+
+
+@contextmanager
+def node(directory: Path, *options: str, redirections: str = "", before: str = "") -> Iterator[tuple[int, int]]:
+    """Its process id and port; it has to stop in order."""
+    port = free_ports(1)
+    data = str(directory / "data")
+    command = ("-m", "respkv", "server", "--dir", data, "--port", str(port), *options)
+    process = subprocess.Popen(in_shell(redirections, *command, before=before), env=ENVIRONMENT)
+
+    def answers() -> bool:
+        assert process.poll() is None, "the node ended at once"
+        try:
+            Wire(port).socket.close()
+        except OSError:
+            return False
+        return True
+
+    try:
+        eventually(answers)
+        yield process.pid, port
+    finally:
+        process.send_signal(signal.SIGTERM)
+        status = process.wait(60)
+    assert status == 0
+
+
+@pytest.mark.parametrize("redirections", ["<&-", "2>&-", ALL_CLOSED])
+def test_a_node_runs_without_standard_streams(tmp_path: Path, redirections: str) -> None:
+    log = [] if redirections == "2>&-" else ["--log-file", str(tmp_path / "log")]
+    with node(tmp_path, *log, redirections=redirections) as (pid, port):
+        with Wire(port) as wire:
+            assert wire("SET key value") == b"OK"
+        for number, closed in enumerate(("<&-", " >&-", "2>&-")):
+            if closed in redirections:
+                assert str(Path(f"/proc/{pid}/fd/{number}").readlink()) == os.devnull
+        assert len(list(Path(f"/proc/{pid}/task").iterdir())) <= 1 + THREADS
+
+
+@pytest.mark.parametrize(
+    ("redirections", "status", "said"),
+    [
+        (">&-", 0, ""),
+        (ALL_CLOSED, 0, ""),
+        (">/dev/full", 1, "respkv: standard output: No space left on device\n"),
+    ],
+)
+def test_a_tool_whose_output_nobody_can_have_still_tells_by_its_status(
+    redirections: str, status: int, said: str
+) -> None:
+    command = in_shell(redirections, "-m", "respkv", "keyslot", "key")
+    done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (status, said)
+
+
+def test_a_node_that_has_failed_ends_although_nobody_reads_its_log() -> None:
+    fail = "from respkv import log; from respkv.node import node; log.setup(); node.Node.fatal(None, OSError('a failed sync'))"
+    script = f"import os\ntry:\n    {fail}\nfinally:\n    os._exit(7)  # a node would go on here\n"
+    reader, writer = os.pipe()
+    os.close(reader)
+    with open(writer, "wb") as broken:
+        assert subprocess.run([sys.executable, "-c", script], env=ENVIRONMENT, stderr=broken).returncode == 1
+
+
+def test_missing_threads_are_one_line(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    check_threads()
+    started: list[threading.Thread] = []
+    start = threading.Thread.start
+
+    def start_few(thread: threading.Thread) -> None:
+        if len(started) == THREADS - 1:
+            raise RuntimeError("can't start new thread")
+        start(thread)
+        started.append(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", start_few)
+    with pytest.raises(ConfigError, match="ulimit -u: no more threads can be started, a node needs 7: raise it"):
+        check_threads()
+    assert len(started) == THREADS - 1
+    assert not any(thread.is_alive() for thread in started)
+    started.clear()
+    assert main(["server", "--dir", str(tmp_path / "data"), "--log-file", str(tmp_path / "log")]) == 2
+    said = capsys.readouterr().err
+    assert said.startswith("respkv: ulimit -u: ")
+    assert said.count("\n") == 1
+
+
+@pytest.mark.parametrize(
+    ("umask", "directories", "log"), [("000", 0o775, 0o664), ("002", 0o775, 0o664), ("027", 0o750, 0o640)]
+)
+def test_the_umask_lets_others_read_but_never_write(tmp_path: Path, umask: str, directories: int, log: int) -> None:
+    there = tmp_path / "there"
+    there.mkdir()
+    there.chmod(0o777)
+    file = there / "log"
+    with node(there / "new", "--log-file", str(file), before=f"umask {umask};"):
+        found = [path for path in there.rglob("*") if not path.is_socket()]
+        assert {path.stat().st_mode & 0o777 for path in found if path.is_dir()} == {directories}
+        assert not [path for path in found if path.stat().st_mode & 0o002]
+        assert there / "new" / "data" / "respkv.pid" in found
+        assert file.stat().st_mode & 0o777 == log
+    assert there.stat().st_mode & 0o777 == 0o777
+
+
+def test_a_limit_of_file_sizes_is_told_with_the_file(tmp_path: Path) -> None:
+    server = ("-m", "respkv", "server", "--dir", str(tmp_path / "data"), "--port", str(free_ports(1)))
+    command = in_shell("", *server, "--log-format", "json", before="ulimit -f 1000;")
+    done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True)
+    assert done.returncode == 1
+    assert done.stderr.count("\n") == 1
+    assert "File too large (ulimit -f allows " in done.stderr
+    assert str(tmp_path / "data" / "journal") in done.stderr
+
+
+@pytest.mark.parametrize("call", ["write", "truncate", "allocate"])
+def test_an_error_of_the_disk_names_the_file(tmp_path: Path, call: str) -> None:
+    file = tmp_path / "file"
+    file.write_bytes(b"x")
+    with file.open("rb") as opened, pytest.raises(OSError, match=str(file)) as raised:
+        getattr(Disk(), call)(opened.fileno(), *((b"y", 0) if call == "write" else (5,)))
+    assert raised.value.filename == str(file)
+
+
+def test_the_nodes_of_a_cluster_get_what_all_can_share(monkeypatch: pytest.MonkeyPatch) -> None:
+    shared = {
+        "RESPKV_CLUSTER_FOLLOW_CLIENTS": "no",
+        "RESPKV_CLUSTER_PREFERRED_ENDPOINT_TYPE": "hostname",
+        "RESPKV_CLUSTER_TIMEOUT_MS": "100",
+        "RESPKV_REQUIREPASS": "secret",
+        "RESPKV_TLS_CERT_FILE": "cert.pem",
+        "RESPKV_PORT_OF_SOMEBODY_ELSE": "1",
+    }
+    own = ["DIR", "NODE", "BIND", "PORT", "CLUSTER_PORT", "PEER_PORT", "METRICS_PORT", "TLS_PORT", "TLS_CLUSTER_PORT"]
+    own += ["UNIXSOCKET", "LOG_FILE", "CLUSTER_ANNOUNCE_PORT", "CONFIG"]
+    own += ["CLUSTER_ID", "CLUSTER_SECRET", "CLUSTER_SHARDS", "CLUSTER_REPLICAS", "CLUSTER_NODES"]
+    for name, value in (shared | {f"RESPKV_{name}": "1" for name in own}).items():
+        monkeypatch.setenv(name, value)
+    found = {name: value for name, value in node_environment().items() if name.startswith("RESPKV_")}
+    assert found == shared

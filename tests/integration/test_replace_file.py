@@ -1,0 +1,135 @@
+"""Files that must be there after a power loss: replaced whole, with their mode, owner and links."""
+
+from __future__ import annotations
+
+import errno
+import os
+import random
+from pathlib import Path
+
+import pytest
+
+from respkv.fileio.disk import Disk, make_directory, replace_file
+from tests.sim.disk import Died, SimDisk
+from tests.support.running import Wire, respkv
+
+OLD, NEW = b"old" * 3000, b"new" * 4000
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_what_was_replaced_outlives_a_power_loss(tmp_path: Path, seed: int) -> None:
+    disk = SimDisk(tmp_path / "disk", random.Random(seed))
+    file = disk.root / "file"
+    for content in (OLD, NEW):
+        replace_file(file, content, disk=disk)
+        disk.process_ends()
+        disk.lose_power()
+        assert file.read_bytes() == content
+
+
+@pytest.mark.parametrize("step", range(1, 6))
+def test_a_power_loss_on_the_way_leaves_the_old_file_or_the_new_one(tmp_path: Path, step: int) -> None:
+    for seed in range(20):
+        disk = SimDisk(tmp_path / str(seed), random.Random(seed))
+        file = disk.root / "file"
+        replace_file(file, OLD, disk=disk)
+        disk.dies_in = step
+        with pytest.raises(Died):
+            replace_file(file, NEW, disk=disk)
+        disk.process_ends()
+        disk.lose_power()
+        assert file.read_bytes() in {OLD, NEW}
+
+
+def test_the_names_of_new_directories_are_durable_from_the_top(tmp_path: Path) -> None:
+    synced: list[Path] = []
+
+    class Noting(Disk):
+        def sync_dir(self, path: Path) -> None:
+            synced.append(path)
+
+    make_directory(tmp_path / "a" / "b" / "c", Noting())
+    make_directory(tmp_path / "a" / "b", Noting())
+    assert (tmp_path / "a" / "b" / "c").is_dir()
+    assert synced == [tmp_path, tmp_path / "a", tmp_path / "a" / "b"]
+
+
+def test_mode_and_link_stay(tmp_path: Path) -> None:
+    file, link = tmp_path / "real" / "file", tmp_path / "link"
+    file.parent.mkdir()
+    link.symlink_to(file)
+    replace_file(link, OLD)
+    assert file.stat().st_mode & 0o777 == 0o600
+    file.chmod(0o640)
+    replace_file(link, NEW)
+    assert link.readlink() == file
+    assert file.read_bytes() == NEW
+    assert file.stat().st_mode & 0o777 == 0o640
+    assert list(file.parent.iterdir()) == [file]
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="only root may give files away")
+def test_the_owner_stays(tmp_path: Path) -> None:
+    file = tmp_path / "file"
+    file.write_bytes(OLD)
+    os.chown(file, 1234, 5678)
+    replace_file(file, NEW)
+    assert (file.stat().st_uid, file.stat().st_gid) == (1234, 5678)
+
+
+def test_a_group_that_cannot_be_kept_leaves_no_other_one_to_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "file"
+    file.write_bytes(OLD)
+    file.chmod(0o640)
+    if os.getuid() == 0:
+        os.chown(file, -1, 5678)
+    elif len(set(os.getgroups()) - {os.getgid()}):
+        os.chown(file, -1, min(set(os.getgroups()) - {os.getgid()}))
+    else:
+        pytest.skip("this user has one group")
+
+    def refuse(*_: object) -> None:
+        raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
+
+    monkeypatch.setattr(os, "fchown", refuse)
+    replace_file(file, NEW)
+    assert file.read_bytes() == NEW
+    assert file.stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.parametrize("code", [errno.EBUSY, errno.EROFS])
+def test_a_file_that_cannot_be_replaced_stays_as_it_is(tmp_path: Path, code: int) -> None:
+    class Mounted(Disk):
+        def rename(self, old: Path, new: Path) -> None:
+            raise OSError(code, os.strerror(code), str(old), None, str(new))
+
+    file = tmp_path / "file"
+    file.write_bytes(OLD)
+    with pytest.raises(OSError, match="mount its directory" if code == errno.EBUSY else "Read-only") as raised:
+        replace_file(file, NEW, disk=Mounted())
+    assert raised.value.errno == code
+    assert file.read_bytes() == OLD
+    assert list(tmp_path.iterdir()) == [file]
+
+
+def test_acl_save_and_config_rewrite_keep_mode_and_link(tmp_path: Path) -> None:
+    (tmp_path / "etc").mkdir()
+    users, config = tmp_path / "etc" / "users.acl", tmp_path / "etc" / "respkv.toml"
+    users.write_text("user default on nopass ~* &* +@all\n")
+    config.write_text("timeout = 10\n")
+    links = {file: tmp_path / file.name for file in (users, config)}
+    for file, link in links.items():
+        file.chmod(0o600)
+        link.symlink_to(file)
+    with respkv(tmp_path, "--config", str(links[config]), "--aclfile", str(links[users])) as port, Wire(port) as wire:
+        assert wire("ACL SETUSER bob on nopass") == b"OK"
+        assert wire("ACL SAVE") == b"OK"
+        assert wire("CONFIG SET timeout 20") == b"OK"
+        assert wire("CONFIG REWRITE") == b"OK"
+    assert b"user bob" in users.read_bytes()
+    assert config.read_text() == "timeout = 20\n"
+    for file, link in links.items():
+        assert link.readlink() == file
+        assert file.stat().st_mode & 0o777 == 0o600

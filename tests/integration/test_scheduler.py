@@ -1,0 +1,334 @@
+"""The turn of a node: what its disk has by its end, and what leaves before what."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from unittest.mock import MagicMock
+
+import pytest
+
+from respkv.cli.cluster import Wanted
+from respkv.cli.cluster import run as write_cluster
+from respkv.cluster.slots import slot_of
+from respkv.config import Config, load
+from respkv.node.node import SYNC_BYTES_AT_ONCE, Node
+from respkv.raft.clock import Clock
+from respkv.raft.messages import ACK
+from respkv.shard.pipeline import applier as applying
+from respkv.shard.pipeline.applier import DECODED_MAX, Applying
+from respkv.shard.pipeline.inflight import Outcomes
+from respkv.shard.protocol import messages as validation
+from respkv.shard.protocol.entry import Entry, decode_entry, encode_entry
+from respkv.shard.state import executor
+from tests.integration.test_cli import free_ports
+from tests.support.nodes import Waiter, alone, serving
+from tests.unit.cluster.test_peers import until
+
+
+def cluster(tmp_path: Path) -> list[Config]:
+    wanted = Wanted(nodes=3, shards=1, replicas=3, port=free_ports(3), hosts=None)
+    assert write_cluster(tmp_path, wanted, init_only=True) == 0
+    return [load(tmp_path / f"node-{i}" / "respkv.toml", environ={}) for i in (1, 2, 3)]
+
+
+def incr(node: Node, key: bytes) -> Waiter:
+    """Writes to the first shard."""
+    part = Waiter()
+    node.proposers[0].write(part, 0, [b"INCR", key])
+    return part
+
+
+async def nothing_open(node: Node) -> None:
+    """Its leaders may run commands."""
+    groups = [replica.group for replica in node.replicas.values()]
+    await until(lambda: all(group.applied == group.log.last_index for group in groups))
+
+
+@pytest.mark.parametrize(("key_bytes", "at_once"), [(1, True), (SYNC_BYTES_AT_ONCE, False)])
+def test_a_quick_disk_has_short_writes_at_the_end_of_the_turn(tmp_path: Path, key_bytes: int, at_once: bool) -> None:
+    async def scenario() -> None:
+        async with serving(alone(tmp_path)) as (node,):
+            await nothing_open(node)
+            node._syncer._quick = True
+            part = incr(node, b"k" * key_bytes)
+            node.turn.run()
+            assert (node.journal.synced == node.journal.sequence) is at_once
+            assert part.ended.is_set() is at_once  # and so is what has to wait for nobody else
+            assert not (at_once and node.turn._dirty)
+            await part.wait()
+            assert part.replies == [1]
+
+    asyncio.run(scenario())
+
+
+def test_a_put_is_answered_when_the_disk_has_it_and_applied_behind_that(tmp_path: Path) -> None:
+    story: list[str] = []
+
+    class Put(Waiter):
+        def done(self) -> None:
+            story.append("answered")
+            super().done()
+
+    async def scenario() -> None:
+        async with serving(alone(tmp_path)) as (node,):
+            await nothing_open(node)
+            node._syncer._quick = True
+            sync_all, send = node._syncer._sync_all, node.server.send_posted
+            applying = node.replicas[0].proposer.applying
+            apply = applying.apply
+
+            def noted(what: str, call: Callable[..., Any]) -> Callable[..., Any]:
+                def told(*args: Any) -> Any:
+                    story.append(what)
+                    return call(*args)
+
+                return told
+
+            node._syncer._sync_all = noted("synced", sync_all)  # type: ignore[method-assign]
+            node.server.send_posted = noted("sent", send)  # type: ignore[method-assign]
+            applying.apply = noted("applied", apply)  # type: ignore[method-assign]
+            part = Put()
+            node.proposers[0].join(part)
+            node.proposers[0].put(0, b"key", b"value")
+            node.turn.run()
+            assert story == ["sent", "synced", "answered", "sent", "applied", "sent"]
+            assert part.ended.is_set()
+            assert node.proposers[0].get_plain(0, b"key") == b"value"
+            assert node.replicas[0].group.lease_until > Clock.now()  # rested in between
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("own", [True, False])
+def test_who_has_cached_a_value_hears_of_a_change_before_anybody_has_the_reply(tmp_path: Path, own: bool) -> None:
+    told, sent = b">2\r\n$10\r\ninvalidate\r\n*1\r\n$3\r\nkey\r\n", []
+
+    async def scenario() -> None:
+        async with serving(alone(tmp_path)) as (node,):
+            port = node.config.port
+            (reader, caching), (others_reader, other) = [await asyncio.open_connection("127.0.0.1", port) for _ in "12"]
+            caching.write(b"HELLO 3\r\nCLIENT TRACKING ON\r\nGET key\r\n")
+            await reader.readuntil(b"+OK\r\n_\r\n")
+            send = node.server.send_posted
+
+            def noted() -> None:
+                sent.extend(data for _, data in node.server.posted)
+                send()
+
+            node.server.send_posted = noted  # type: ignore[method-assign]
+            (caching if own else other).write(b"SET key value\r\n")
+            await (reader if own else others_reader).readuntil(b"+OK\r\n")
+            await until(lambda: told in b"".join(sent))
+            for writer in (caching, other):
+                writer.close()
+
+    asyncio.run(scenario())
+    assert sent == ([b"+OK\r\n" + told] if own else [told, b"+OK\r\n"])
+
+
+@pytest.mark.parametrize("is_suspended", [True, False])
+def test_replies_do_not_wait_for_a_run_that_takes_long(tmp_path: Path, is_suspended: bool) -> None:
+    story: list[str] = []
+
+    async def scenario() -> None:
+        async with serving(alone(tmp_path)) as (node,):
+            await nothing_open(node)
+            replica = node.replicas[0]
+            pump, send, running = replica.pump, node.server.send_posted, replica.leading._running
+            replica.pump = lambda: story.append("the run goes on")  # type: ignore[method-assign]
+            node.server.send_posted = lambda: story.append("sent")  # type: ignore[method-assign]
+            if is_suspended:
+                replica.leading._running = [MagicMock()]
+            node.turn.wake(replica)
+            node.turn.run()
+            replica.pump, node.server.send_posted = pump, send  # type: ignore[method-assign]
+            replica.leading._running = running
+
+    asyncio.run(scenario())
+    assert story[:2] == (["sent", "the run goes on"] if is_suspended else ["the run goes on", "sent"])
+
+
+def test_a_long_write_goes_on_turn_by_turn(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with serving(alone(tmp_path)) as (node,):
+            node._syncer._judge = lambda seconds: None  # type: ignore[method-assign]  # quick for good
+            node._syncer._quick = True
+            for value_bytes in (1 << 10, 9 << 20, 1 << 10):
+                part = Waiter()
+                node.proposers[0].join(part)
+                node.proposers[0].put(slot_of(b"key"), b"key", b"v" * value_bytes)
+                await part.wait()
+                record = node.replicas[0].cask.get(b"key")
+                assert record is not None
+                assert len(record.value) == value_bytes
+
+    asyncio.run(scenario())
+
+
+def test_a_command_that_writes_much_has_time_for_it(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with serving(alone(tmp_path)) as (node,):
+            await nothing_open(node)
+            part, proposer = Waiter(), node.proposers[0]
+            proposer.write(part, 0, [b"SETRANGE", b"key", b"%d" % (32 << 20), b"end"])
+            while not proposer.outcomes.proposals:
+                node.turn.run()
+            [proposal] = proposer.outcomes.proposals.values()
+            assert proposal.batches[0].deadline > proposer.now() + proposer.timeout_s + 2
+            await part.wait()
+            assert part.replies == [(32 << 20) + 3]
+
+    asyncio.run(scenario())
+
+
+def test_what_has_gathered_meanwhile_has_its_own_turn(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with serving(alone(tmp_path)) as (node,):
+            await nothing_open(node)
+            node._syncer._quick = True
+            first, second = incr(node, b"a"), Waiter()
+            sync_all = node._syncer._sync_all
+
+            def come_in_between(descriptors: tuple[int, ...]) -> Any:
+                node.proposers[0].write(second, 0, [b"INCR", b"a"])
+                return sync_all(descriptors)
+
+            node._syncer._sync_all = come_in_between  # type: ignore[method-assign]
+            node.turn.run()
+            assert first.replies == [1]
+            assert not second.ended.is_set()
+            node._syncer._sync_all = sync_all  # type: ignore[method-assign]
+            await second.wait()
+            assert second.replies == [2]
+
+    asyncio.run(scenario())
+
+
+def test_what_is_written_without_waiting_for_the_disk_is_not_synced_in_the_turn(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with serving(alone(tmp_path, appendfsync="no")) as (node,):
+            node._syncer._quick = True
+            synced = node.journal.synced
+            await incr(node, b"key").wait()
+            assert node.journal.synced == synced < node.journal.sequence
+            node.live.set({"appendfsync": "always"})
+            await incr(node, b"key").wait()
+            assert node.journal.synced == node.journal.sequence
+            node.live.set({"appendfsync": "no"})
+            await incr(node, b"key").wait()
+            assert node.journal.synced < node.journal.sequence
+
+    asyncio.run(scenario())
+
+
+def test_a_follower_with_a_quick_disk_acknowledges_in_the_turn_that_brought_an_entry(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    story: list[tuple[Any, ...]] = []
+
+    def follow(follower: Node, leader: str) -> None:
+        """Notes the turns of `follower`, its syncs and what it acknowledges."""
+        turn, sync_all, link = follower.turn.run, follower._syncer._sync_all, follower.peers.links[leader]
+        send_now = link.send_now
+
+        def noted_turn() -> None:
+            story.append(("turn",))
+            turn()
+            story.append(("end",))
+
+        def noted_sync(descriptors: tuple[int, ...]) -> Any:
+            story.append(("sync",))
+            return sync_all(descriptors)
+
+        def noted_send(messages: list[Any]) -> None:
+            story.extend(("ack", message[3]) for message in messages if message[0] == ACK)
+            send_now(messages)
+
+        monkeypatch.setattr(follower.turn, "run", noted_turn)
+        monkeypatch.setattr(follower._syncer, "_sync_all", noted_sync)
+        monkeypatch.setattr(link, "send_now", noted_send)
+
+    async def scenario() -> None:
+        async with serving(*cluster(tmp_path)) as nodes:
+            (leader,) = [node for node in nodes if node.proposers[0].leads]
+            follower = nodes[nodes.index(leader) - 1]
+            follower._syncer._quick = True
+            follow(follower, leader.config.node)
+            part = incr(leader, b"k" * (64 << 10))
+            index = leader.replicas[0].group.log[-1][1] + 1
+            await part.wait()
+            await until(lambda: ("ack", index + 1) in story)
+            at = story.index(("ack", index + 1))
+            began = len(story[:at]) - story[:at][::-1].index(("turn",))
+            assert ("sync",) in story[began:at]
+            assert ("end",) not in story[began:at]
+
+    asyncio.run(scenario())
+
+
+def test_a_follower_decodes_an_entry_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    decoded: list[tuple[str, bytes]] = []
+    for module in validation, applying:
+
+        def noted(command: bytes, name: str = module.__name__) -> Entry:
+            decoded.append((name, command))
+            return decode_entry(command)
+
+        monkeypatch.setattr(module, "decode_entry", noted)
+
+    async def scenario() -> None:
+        async with serving(*cluster(tmp_path)) as nodes:
+            (leader,) = [node for node in nodes if node.proposers[0].leads]
+            part = incr(leader, b"key")
+            index = leader.replicas[0].group.log[-1][1] + 1
+            await part.wait()
+            await until(lambda: all(node.replicas[0].group.applied >= index for node in nodes))
+            command = leader.replicas[0].group.log[index - leader.replicas[0].group.log[0][1]][0]
+            assert [name for name, each in decoded if each == command] == [validation.__name__] * 2
+
+    asyncio.run(scenario())
+
+
+def test_only_the_very_command_that_was_decoded_is_not_decoded_again() -> None:
+    machine = MagicMock()
+    outcomes = Outcomes(MagicMock(), MagicMock(), send=MagicMock(), wake=MagicMock())
+    applying = Applying("b", machine, outcomes, MagicMock(), wake=MagicMock(), offload=MagicMock(), fatal=MagicMock())
+    command, other = (encode_entry(now_ms, [], []) for now_ms in (1, 2))
+    decoded = Entry(7, [], [])
+    applying.keep_decoded(5, command, decoded)
+    applying.keep_decoded(6, command, decoded)
+    applying.apply(5, 1, command)
+    assert machine.apply.call_args.args[2] == 7
+    applying.apply(6, 1, other)  # another leader's
+    assert machine.apply.call_args.args[2] == 2
+    assert not applying._decoded
+    for index in range(7, 8 + DECODED_MAX):
+        applying.keep_decoded(index, command, decoded)
+        assert len(applying._decoded) <= DECODED_MAX
+    applying.apply(7, 1, command)
+    assert machine.apply.call_args.args[2] == 1
+
+
+def test_what_waits_behind_long_commands_has_time_as_long_as_some_are_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        async with serving(alone(tmp_path)) as (node,):
+            await nothing_open(node)
+            monkeypatch.setattr(executor, "LONG_RUN_S", 0.0)  # each command is a long one
+            proposer, now, passed_s = node.proposers[0], node.proposers[0].now, 0.0
+            proposer.now = lambda: now() + passed_s
+            parts = []
+            for _ in range(20):
+                parts.append(incr(node, b"k"))
+                proposer.outcomes.close(proposer)
+            for part in parts:
+                await part.wait()
+                passed_s += proposer.timeout_s / 5
+                proposer.tick()
+            assert [part.replies for part in parts] == [[number] for number in range(1, 21)]
+
+    asyncio.run(scenario())

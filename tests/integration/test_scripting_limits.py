@@ -1,0 +1,222 @@
+"""No script hangs or crashes its node: memory limit, uninterruptible loops, and object lifetimes in lupa."""
+
+from __future__ import annotations
+
+import faulthandler
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from respkv.reply import RespError
+from respkv.scripting import Ended
+from respkv.scripting.engine import Engine
+from tests.support.cluster import running_cluster
+from tests.support.running import Wire
+
+LIMIT_BYTES = 4 << 20
+NO_MEMORY = "ERR not enough memory"
+HANG_S = 120
+COMMANDS: dict[bytes, Any] = {
+    b"string": b"x" * LIMIT_BYTES,
+    b"strings": [b"%09d" % number * 100 for number in range(5_000)],
+    b"nested": [[b"%d" % number, [number]] for number in range(40_000)],
+    b"map": {b"%d" % number: b"%09d" % number for number in range(80_000)},
+    b"error": RespError("ERR " + "x" * LIMIT_BYTES),
+    b"small": [b"a", [b"b"]],
+}
+
+
+class Host:
+    """Answers `COMMANDS`, and kills the script after `checks` polls."""
+
+    def __init__(self, checks: float = float("inf")) -> None:
+        self._checks = checks
+
+    def call(self, words: list[bytes]) -> Any:
+        return COMMANDS.get(words[0])
+
+    def allows(self, words: list[bytes]) -> bool:
+        return True
+
+    def check(self) -> None:
+        self._checks -= 1
+        if self._checks < 0:
+            raise Ended(RespError("ERR killed"))
+
+
+def run(engine: Engine, script: str, *args: bytes, checks: float = float("inf")) -> Any:
+    return engine.run(engine.compile(script.encode()), b"name", (), args, Host(checks))
+
+
+@pytest.fixture
+def engine() -> Iterator[Engine]:
+    """An engine with a small limit, which must still work after the test."""
+    faulthandler.dump_traceback_later(HANG_S, exit=True, file=2)  # a deadlock in lupa holds the GIL
+    engine = Engine(time.perf_counter, LIMIT_BYTES)
+    yield engine
+    assert run(engine, "return cjson.encode(redis.call('small'))") == b'["a",["b"]]'
+    faulthandler.cancel_dump_traceback_later()
+
+
+MEGABYTE = "local s = string.rep('x', 1e6) "
+TOO_LARGE = {
+    **{f"call: {name.decode()}": f"return #redis.call('{name.decode()}')" for name in COMMANDS if name != b"small"},
+    "pcall: error": "return #redis.pcall('error')",
+    "RESP3 map": "redis.setresp(3) return #redis.call('map')",
+    "struct.pack": MEGABYTE + "return #struct.pack('c0c0c0c0c0c0c0', s, s, s, s, s, s, s)",
+    "cjson.encode": MEGABYTE + "return #cjson.encode{s, s, s, s, s, s, s}",
+    "cjson.decode": "return #cjson.decode('[' .. string.rep('{},', 2e5) .. '1]')",
+    "cmsgpack.pack": MEGABYTE + "return #cmsgpack.pack{s, s, s, s, s, s, s}",
+    "cmsgpack.unpack": "return #cmsgpack.unpack('\\221\\0\\4\\0\\0' .. string.rep('\\144', 2^18))",
+    "in a pcall loop": "while true do pcall(redis.call, 'strings') end",
+    "in a coroutine": "return coroutine.wrap(function() return #redis.call('strings') end)()",
+    "in an error handler": "xpcall(error, function() return redis.call('strings') end) return 1",
+    "reply with shared tables": "local t = {} for i = 1, 60 do t = {t, t} end return t",
+    "reply with cycles": "local t = {} t[1], t[2] = t, t return t",
+}
+
+
+@pytest.mark.parametrize("case", TOO_LARGE)
+def test_exceeding_the_memory_limit_is_a_script_error(engine: Engine, case: str) -> None:
+    assert "not enough memory" in run(engine, TOO_LARGE[case]).text
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "redis.call('small')",
+        "redis.call(unpack(tables))",
+        "redis.call({}, {}, {}, {}, {}, {}, {}, {})",
+        "redis.sha1hex('x')",
+        "bit.band('not a number')",
+        "struct.unpack('c3', 'abcd')",
+        "cjson.new().decode('[1]')",
+        "cmsgpack.pack(0.1)",
+        "error({err = 'failed'})",
+        "tables",
+    ],
+)
+def test_a_call_with_almost_no_memory_left_ends(engine: Engine, call: str) -> None:
+    """Allocates, in few instructions, up to each distance from the limit and from the allocator's ceiling."""
+    script = f"""
+        local tables = {{}}
+        for i = 1, 90 do tables[i] = {{}} end
+        local function call() return {call} end
+        collectgarbage()
+        local kept = ARGV[2]:sub(1, ARGV[1] - 1024 * collectgarbage('count'))
+        local more = ARGV[2]:sub(2, ARGV[1] - 1024 * collectgarbage('count'))
+        local last = ARGV[2]:sub(3, ARGV[1] - 1024 * collectgarbage('count'))
+        return call()
+    """
+    script = "ARGV[2] = string.rep('x', 1.5e6)" + script
+    base_bytes = engine._lua.get_memory_used(total=True) - engine._lua.get_memory_used()
+    for bound in (LIMIT_BYTES, LIMIT_BYTES * 3 // 2):
+        for distance in (0, 30, 60, 100, 200, 400, 1_000, 4_000):
+            run(engine, script, b"%d" % (base_bytes + bound - distance))
+
+
+@pytest.mark.parametrize("element", ["s", "{ok = s}", "{err = s}", "{verbatim_string = {format = 'txt', string = s}}"])
+def test_a_reply_that_repeats_a_string_is_refused_before_it_is_copied(engine: Engine, element: str) -> None:
+    with pytest.raises(Ended, match="reply exceeds maximum allowed size"):
+        run(engine, MEGABYTE + f"local t = {{}} for i = 1, 1e3 do t[i] = {element} end return t")
+
+
+def test_arguments_may_exceed_the_memory_limit(engine: Engine) -> None:
+    assert run(engine, "return #ARGV[1]", b"x" * 2 * LIMIT_BYTES) == 2 * LIMIT_BYTES
+    assert run(engine, "return #ARGV", *[b"%d" % number for number in range(200_000)]).text == NO_MEMORY
+
+
+def test_garbage_does_not_count_against_the_limit(engine: Engine) -> None:
+    script = (
+        "local kept = {} for i = 1, 30 do kept[i] = string.rep('x', 1e5) .. i end"
+        " for i = 1, 2e5 do local garbage = {i} end return #kept"
+    )
+    assert run(engine, script) == 30
+
+
+def test_code_that_exceeds_the_memory_limit_is_refused(engine: Engine) -> None:
+    code = b"return '%b'" % (b"x" * 2 * LIMIT_BYTES)
+    for load in (
+        lambda: engine.compile(code),
+        lambda: engine.load(code, HANG_S),
+        lambda: engine.load(b"local t = {} while true do t[#t + 1] = {} end", HANG_S),
+        lambda: engine.load(b"local s = 'x' while true do s = s .. s end", HANG_S),
+    ):
+        with pytest.raises(RespError, match="not enough memory"):
+            load()
+
+
+ENDLESS = {
+    "error handler": "xpcall(function() while true do end end, function() while true do end end)",
+    "pcall at the stack limit": "local function f() while true do pcall(f) end end f()",
+    "load from a C function": "load(gcinfo)",
+    "many loops in a pattern": "string.find(('a'):rep(30), ('.-'):rep(200) .. 'b')",
+    "gfind": "string.gfind(('a'):rep(5000), '.-.-.-.-.-b')()",
+    "sort": "local t = {('x'):rep(1e6):byte(1, 7000)} table.sort(t)",
+}
+
+
+@pytest.mark.parametrize("case", ENDLESS)
+def test_a_slow_script_can_be_killed(engine: Engine, case: str) -> None:
+    with pytest.raises(Ended):
+        run(engine, ENDLESS[case], checks=60)
+
+
+COLLECT = " for i = 1, 9 do collectgarbage() local filler = ('y'):rep(140 + 8 * i) end "
+HAZARDS = {
+    "empty repetition": ("return string.rep('', 2^31 - 1)", b""),
+    "long repetition": ("return string.rep('ab', 10001.5) == string.rep('ab', 4000):rep(2) .. ('ab'):rep(2001)", 1),
+    "insert far before the start": ("table.insert({}, 1 - 2^31, 1)", "position out of bounds"),
+    "long pattern, empty text": ("return string.find('', ('a*'):rep(25000) .. 'b')", "ERR"),
+    "too many results": ("return #{struct.unpack(('b'):rep(9000), ('x'):rep(9000))}", "too many results"),
+    "long struct format": ("return struct.pack(('x'):rep(1e6))", "format is longer"),
+    "one string as many arguments": (
+        MEGABYTE + "local t = {} for i = 1, 90 do t[i] = s end redis.call(unpack(t))",
+        "arguments of a call exceed",
+    ),
+    "nested map keys": ("local t = {} for i = 1, 60 do t = {map = {[t] = 1}} end return {t, 'end'}", b"end"),
+    "failed call in a collected coroutine": (
+        "for i = 1, 50 do coroutine.wrap(function() pcall(redis.call, {}) end)()" + COLLECT + "end return 1",
+        1,
+    ),
+    "cjson from a collected coroutine": (
+        "local json = coroutine.wrap(function() return cjson.new() end)()" + COLLECT + "return json.encode{1}",
+        b"[1]",
+    ),
+}
+
+
+@pytest.mark.parametrize("case", HAZARDS)
+def test_hazardous_scripts_get_a_reply(engine: Engine, case: str) -> None:
+    script, expected = HAZARDS[case]
+    reply = run(engine, script)
+    if isinstance(expected, str):
+        assert expected in reply.text
+    else:
+        assert (reply[-1] if isinstance(reply, list) else reply) == expected
+
+
+LIBRARY = b"""#!lua name=lib
+local cache = {}
+redis.register_function('hoard', function() while true do cache[#cache + 1] = string.rep('x', 1e7) .. #cache end end)
+redis.register_function('work', function() return #cjson.encode(string.rep('y', 1e6)) + #cache end)
+"""
+REPEAT = b"redis.call('INCR', 'n') local s, t = string.rep('x', 1e6), {} for i = 1, 1e4 do t[i] = s end return t"
+PACK = b"redis.call('INCR', 'n') local s = string.rep('x', 5e7) return #struct.pack('c0c0c0c0c0', s, s, s, s, s)"
+
+
+@pytest.mark.parametrize("nodes", [1, 3], ids=["one node", "through a follower"])
+def test_a_node_keeps_serving_after_scripts_run_out_of_memory(tmp_path: Path, nodes: int) -> None:
+    with running_cluster(tmp_path, nodes=nodes, shards=1) as cluster:
+        leader = cluster.leader(0)
+        with Wire((cluster.followers(0) or [leader])[0].port) as wire:
+            assert wire([b"FUNCTION", b"LOAD", LIBRARY]) == b"lib"
+            assert str(wire([b"EVAL", PACK, b"0"])) == NO_MEMORY
+            assert str(wire([b"EVAL", REPEAT, b"0"])).startswith("ERR reply exceeds maximum allowed size")
+            assert wire([b"EVAL", b"return redis.call('INCR', 'n')", b"0"]) == 2  # only PACK's write is kept
+            assert str(wire("FCALL hoard 0")) == NO_MEMORY
+            assert wire("FCALL work 0") == 1_000_002
+        assert leader.stop() == 0

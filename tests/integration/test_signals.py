@@ -1,0 +1,139 @@
+"""What terminals, service managers and log rotation send, to real processes."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+
+import pexpect
+import pytest
+
+from respkv.cli.process import running_pid
+from tests.support.running import ROOT, Wire, eventually, free_ports
+
+LIVED_THROUGH = ("HUP", "USR1", "USR2", "ALRM", "PIPE", "WINCH", "CHLD")
+
+# A node that has much to read when it starts.
+SLOW = """
+import sys, time
+from respkv.cli import main
+from respkv.node.node import Node
+def read_much(self):
+    print("reading", flush=True)
+    time.sleep(60)
+Node._make_replicas = read_much
+sys.exit(main(sys.argv[1:]))
+"""
+# A node that has clients to wait for when it stops.
+BUSY = """
+import sys
+from respkv.cli import main
+from respkv.node.node import Node
+Node._busy = lambda self: True
+sys.exit(main(sys.argv[1:]))
+"""
+
+Start = Callable[..., subprocess.Popen[str]]
+
+
+@pytest.fixture
+def environ() -> dict[str, str]:
+    return os.environ | {"PYTHONPATH": str(ROOT)}
+
+
+@pytest.fixture
+def port() -> int:
+    return free_ports(1)
+
+
+@pytest.fixture
+def start(tmp_path: Path, environ: dict[str, str], port: int) -> Iterator[Start]:
+    """Starts a node by `python OPTIONS server`; its output goes to tmp_path/out."""
+    started = []
+
+    def run(*python: str) -> subprocess.Popen[str]:
+        server = ["server", "--dir", str(tmp_path / "data"), "--port", str(port)]
+        with (tmp_path / "out").open("w") as out:
+            command = [sys.executable, *python, *server]
+            process = subprocess.Popen(command, env=environ, stdout=out, stderr=out, text=True)
+        started.append(process)
+        return process
+
+    yield run
+    for process in started:
+        process.kill()
+        process.wait()
+
+
+def said(tmp_path: Path, text: str) -> bool:
+    return text in (tmp_path / "out").read_text()
+
+
+def test_a_node_survives_signals_that_do_not_ask_it_to_stop(start: Start, tmp_path: Path, port: int) -> None:
+    process = start("-m", "respkv")
+    eventually(lambda: said(tmp_path, "node_started"))
+    for name in LIVED_THROUGH:
+        process.send_signal(signal.Signals[f"SIG{name}"])
+        with Wire(port) as wire:
+            assert wire("PING") == b"PONG", name
+    process.send_signal(signal.SIGTERM)
+    process.send_signal(signal.SIGTERM)
+    assert process.wait(30) == 0
+    assert said(tmp_path, "node_stopped")
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_a_node_that_is_still_reading_its_files_ends_at_once(number: int, start: Start, tmp_path: Path) -> None:
+    process = start("-c", SLOW)
+    eventually(lambda: said(tmp_path, "reading"))
+    assert (tmp_path / "data" / "respkv.pid").read_text() == f"{process.pid}\n"
+    process.send_signal(number)
+    assert process.wait(30) == 0
+    assert not (tmp_path / "data" / "respkv.pid").exists()
+    assert not said(tmp_path, "Traceback")
+
+
+def test_who_insists_with_ctrl_c_does_not_wait_for_clients(start: Start, tmp_path: Path) -> None:
+    process = start("-c", BUSY)
+    eventually(lambda: said(tmp_path, "node_started"))
+    process.send_signal(signal.SIGINT)
+    eventually(lambda: said(tmp_path, "node_stopping"))
+    process.send_signal(signal.SIGINT)
+    assert process.wait(30) == 1
+    assert not said(tmp_path, "node_stopped")
+
+
+@pytest.fixture
+def data(tmp_path: Path) -> Iterator[Path]:
+    """The directory of a cluster with one node, which does not outlive the test."""
+    yield tmp_path / "data"
+    pid = running_pid(tmp_path / "data" / "node-1")
+    if pid is not None:
+        os.kill(pid, signal.SIGKILL)
+
+
+@pytest.mark.parametrize("closed", ["its terminal is closed", "nobody reads what it says"])
+def test_the_nodes_of_a_cluster_stop_in_order_when(closed: str, data: Path, environ: dict[str, str], port: int) -> None:
+    command = [sys.executable, "-m", "respkv", "cluster", str(data), "--nodes", "1", "--port", str(port)]
+    log = data / "node-1" / "respkv.log"
+    if closed.startswith("its"):
+        heard = partial(signal.signal, signal.SIGHUP, signal.SIG_DFL)  # also where the tests run under nohup
+        terminal = pexpect.spawn(command[0], command[1:], env=environ, timeout=60, use_poll=True, preexec_fn=heard)
+        terminal.expect("Ctrl-C stops")
+        terminal.ptyproc.fileobj.close()  # as a terminal emulator does: the system sends SIGHUP
+        terminal.closed, terminal.child_fd, terminal.ptyproc.closed = True, -1, True
+        eventually(lambda: not terminal.isalive())
+    else:
+        with subprocess.Popen(command, env=environ, stdout=subprocess.PIPE) as process:
+            assert process.stdout is not None
+            process.stdout.close()
+            eventually(lambda: log.exists() and "node_started" in log.read_text())
+            process.send_signal(signal.SIGINT)
+            assert process.wait(30) == 0
+    eventually(lambda: "node_stopped" in log.read_text())
+    assert running_pid(data / "node-1") is None

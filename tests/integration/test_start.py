@@ -1,0 +1,67 @@
+"""A start: a server loads what it needs, and its flags mean the same to both who read them."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+
+import pytest
+
+from respkv.cli import commands, server
+from tests.support.running import ROOT, Wire, _answers, eventually, free_ports
+
+TELLING = (
+    "import atexit, sys; atexit.register(lambda: print(*sys.modules)); from respkv.cli import main; sys.exit(main())"
+)
+OF_OTHERS = {
+    "cyclopts", "respkv.cli.commands", "respkv.cli.status", "respkv.admin.client",  # what a person asks for
+    "prometheus_client", "wsgiref", "http", "email", "respkv.server.metrics.prometheus",  # the endpoint for metrics
+    "tomlkit", "respkv.config.rewrite",  # CONFIG REWRITE
+    "multiprocessing", "hypothesis", "pytest", "unittest",
+}  # fmt: skip
+
+
+def test_a_server_imports_nothing_that_only_others_need(tmp_path: Path) -> None:
+    port = free_ports(1)
+    command = [sys.executable, "-c", TELLING, "server", "--dir", str(tmp_path), "--port", str(port)]
+    environ = os.environ | {"PYTHONPATH": str(ROOT)}
+    with subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, text=True) as node:
+        try:
+            eventually(lambda: _answers(node, port))
+            with Wire(port) as wire:
+                assert wire("SET key value") == b"OK"
+        finally:
+            node.terminate()
+        modules = set(node.communicate()[0].split())
+    assert "respkv.node.node" in modules
+    assert modules & OF_OTHERS == set()
+
+
+@pytest.mark.parametrize(
+    ("words", "plain"),
+    [
+        ([], True),
+        (["--port", "1", "--config", "a b", "--cluster-nodes=n1=h:1", "--requirepass="], True),
+        (["--requirepass", "", "--requirepass2", "x"], False),
+        (["--requirepass=-x"], True),
+        (["--requirepass", "-5"], False),
+        (["--bind", "-::1"], False),
+        (["--log_level", "info"], False),
+        (["--port", "1", "--port", "2"], False),
+        (["--port"], False),
+        (["extra"], False),
+        (["--port", "1", "--help"], False),
+        (["--requirepass", "--version"], False),
+        (["--", "--port", "1"], False),
+    ],
+)
+def test_flags_mean_the_same_whoever_reads_them(words: list[str], plain: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    understood: list[Mapping[str, str]] = []
+    monkeypatch.setattr(server, "run", lambda flags: understood.append(flags) or 0)
+    commands.run(["server", *words])
+    flags = server.plain_flags(words)
+    assert (flags is not None) == plain
+    assert flags is None or [flags] == understood

@@ -1,0 +1,192 @@
+"""The commands about places: replies, errors, events, keys, and that searches find all there is, but look at little."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from respkv.commands.core.access import keys_and_access
+from respkv.commands.core.table import COMMANDS, spec_keys
+from respkv.commands.zsets import geohash
+from respkv.commands.zsets.geohash import LATITUDE_MAX, Box, Circle, Place
+from respkv.keyspace.collections import pages
+from respkv.keyspace.collections.sorted_sets import SortedSetValue
+from respkv.keyspace.events import Observer
+from respkv.reply import Decimal, NullArray, RespError
+from tests.support.one_shard import OneShard
+
+SYNTAX = "ERR syntax error"
+NOT_FLOAT = "ERR value is not a valid float"
+NO_UNIT = "ERR unsupported unit provided. please use M, KM, FT, MI"
+WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
+NO_MEMBER = "ERR could not decode requested zset member"
+CITIES = ("GEOADD k 13.361389 38.115556 Palermo 15.087269 37.502669 Catania", 2)
+PALERMO = [Decimal(b"13.36138933897018433"), Decimal(b"38.11555639549629859")]
+
+
+@pytest.fixture
+def shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[OneShard]:
+    monkeypatch.setattr(pages, "PAGE_ITEMS_MAX", 16)
+    shard = OneShard(tmp_path)
+    yield shard
+    shard.cask.close()
+
+
+SCRIPTS: dict[str, list[tuple[str, Any]]] = {
+    "members": [
+        CITIES, ("GEOADD k XX CH 13.361389 38.115556 Palermo 15 37 Catania 1 2 none", 1), (CITIES[0], 0),
+        ("GEOADD k NX 0 0 Palermo", 0), ("ZSCORE k Palermo", 3479099956230698.0),
+        ("GEOPOS k Palermo none", [PALERMO, NullArray]), ("GEOHASH k Palermo none", [b"sqc8b49rny0", None]),
+        ("GEODIST k Palermo Catania", b"166274.1516"), ("GEODIST k Palermo Catania KM", b"166.2742"),
+        ("GEODIST k Palermo Palermo", b"0.0000"), ("GEODIST k Palermo none", None), ("GEODIST none a b", None),
+        ("GEOPOS none a", [NullArray]), ("GEOHASH none a", [None]), ("GEOPOS k", []),
+    ],
+    "searches": [
+        CITIES, ("GEOSEARCH k FROMLONLAT 15 37 BYRADIUS 200 km ASC", [b"Catania", b"Palermo"]),
+        ("GEOSEARCH k FROMLONLAT 15 37 BYBOX 400 400 KM DESC WITHCOORD WITHDIST WITHHASH COUNT 1",
+         [[b"Palermo", b"190.4424", 3479099956230698, PALERMO]]),
+        ("GEOSEARCH k FROMMEMBER Palermo BYBOX 1 1 m", [b"Palermo"]),
+        ("GEOSEARCH k BYPOLYGON 4 12 37 12 39 16 39 16 37 ASC WITHDIST",
+         [[b"Palermo", b"56987.4933"], [b"Catania", b"111411.0839"]]),  # as on Valkey 9.1
+        ("GEOSEARCH k BYPOLYGON 3 12 37 12 39 14 38", [b"Palermo"]),
+        ("GEOSEARCH k BYPOLYGON 5 12 37 12 39 13.5 37.5 16 39 16 37", [b"Catania"]),
+        ("GEOSEARCH k BYPOLYGON 3 12 37 12 39 14", "ERR GEOSEARCH BYPOLYGON must have at least 3 vertices"),
+        ("GEOSEARCH k BYPOLYGON 3 12 37 12 39 14 38 FROMMEMBER Palermo", SYNTAX),
+        ("GEOSEARCH k FROMMEMBER Palermo BYRADIUS 200 km COUNT 1 ANY", [b"Palermo"]),
+        ("GEOSEARCH none FROMMEMBER x BYRADIUS 1 km", []), ("GEORADIUS k 15 37 100 km", [b"Catania"]),
+        ("GEORADIUSBYMEMBER k Palermo 0 m WITHDIST", [[b"Palermo", b"0.0000"]]),
+        ("GEORADIUS_RO k 15 37 100 km WITHHASH", [[b"Catania", 3479447370796909]]),
+        ("GEORADIUSBYMEMBER_RO k Catania 200 km COUNT 1", [b"Catania"]), ("GEORADIUSBYMEMBER none x 1 x", []),
+    ],
+    "stores": [
+        CITIES, ("GEOSEARCHSTORE to k FROMLONLAT 15 37 BYRADIUS 100 km", 1), ("ZSCORE to Catania", 3479447370796909.0),
+        ("GEORADIUS k 15 37 200 km STORE x STOREDIST to", 2), ("EXISTS x", 0),
+        ("ZRANGEBYSCORE to 56 57", [b"Catania"]), ("GEOSEARCHSTORE to k FROMLONLAT 15 37 BYBOX 9 9 km STOREDIST", 0),
+        ("EXISTS to", 0), (CITIES[0].replace("k", "to", 1), 2), ("GEORADIUSBYMEMBER none x 1 km STORE to", 0),
+        ("EXISTS to", 0), ("GEORADIUSBYMEMBER k Palermo 1 km STORE k", 1), ("ZCARD k", 1),
+    ],
+    "refusals": [
+        CITIES, ("RPUSH l x", 1), ("GEOADD k NX XX 1 2 a", SYNTAX), ("GEOADD k 1 2 a 1", SYNTAX),
+        ("GEOADD k x 2 a", NOT_FLOAT), ("GEOADD k NX CH CH", SYNTAX),
+        ("GEOADD k 181 2.5 a", "ERR invalid longitude,latitude pair 181.000000,2.500000"),
+        ("GEOADD l 1 2 a", WRONG_TYPE), ("GEODIST k Palermo Catania parsec", NO_UNIT), ("GEODIST k a b m m", SYNTAX),
+        ("GEOSEARCH l FROMMEMBER x BYRADIUS 1 x", WRONG_TYPE), ("GEOSEARCH k FROMMEMBER x BYRADIUS 1 x", NO_MEMBER),
+        ("GEOSEARCH k FROMLONLAT 1 2 BYRADIUS 1 x", NO_UNIT), ("GEOSEARCH k FROMLONLAT 1 2 FROMMEMBER a ASC", SYNTAX),
+        ("GEOSEARCH k FROMLONLAT 1 2 BYRADIUS x m", "ERR need numeric radius"),
+        ("GEOSEARCH k FROMLONLAT 1 2 BYRADIUS -1 m", "ERR radius cannot be negative"),
+        ("GEOSEARCH k FROMLONLAT 1 2 BYBOX x 1 m", "ERR need numeric width"),
+        ("GEOSEARCH k FROMLONLAT 1 2 BYBOX 1 x m", "ERR need numeric height"),
+        ("GEOSEARCH k FROMLONLAT 1 2 BYBOX 1 -1 m", "ERR height or width cannot be negative"),
+        ("GEOSEARCH k FROMLONLAT 1 2 BYBOX 1 1 m BYRADIUS 1 m", SYNTAX),
+        ("GEOSEARCH k FROMLONLAT 1 2 ASC ASC ASC",
+         "ERR exactly one of BYRADIUS and BYBOX can be specified for GEOSEARCH"),
+        ("GEOSEARCH k BYRADIUS 1 m ASC ASC",
+         "ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for GEOSEARCH"),
+        ("GEOSEARCH k FROMLONLAT 1 2 BYRADIUS 1 m ANY", "ERR the ANY argument requires COUNT argument"),
+        ("GEOSEARCH k FROMLONLAT 1 2 BYRADIUS 1 m COUNT 0", "ERR COUNT must be > 0"),
+        ("GEOSEARCH k FROMLONLAT 1 2 BYRADIUS 1 m STOREDIST", SYNTAX),
+        ("GEOSEARCHSTORE x k FROMLONLAT 1 2 BYRADIUS 1 m WITHDIST",
+         "ERR GEOSEARCHSTORE is not compatible with WITHDIST, WITHHASH and WITHCOORD options"),
+        ("GEORADIUS k 1 2 1 m WITHDIST STORE x",
+         "ERR STORE option in GEORADIUS is not compatible with WITHDIST, WITHHASH and WITHCOORD options"),
+        ("GEORADIUS_RO k 1 2 1 m STORE x", SYNTAX), ("EXISTS x", 0),
+    ],
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("script", SCRIPTS.values(), ids=SCRIPTS)
+def test_replies(shard: OneShard, script: list[tuple[str, Any]]) -> None:
+    for line, wanted in script:
+        reply = shard(line)
+        if isinstance(reply, list):
+            reply = [NullArray if isinstance(item, NullArray) else item for item in reply]
+        assert (reply.text if isinstance(reply, RespError) else reply) == wanted, line
+
+
+def any_place(rng: random.Random) -> Place:
+    """Often near a pole or the 180th meridian."""
+    longitude = rng.choice([rng.uniform(-180, 180), rng.uniform(175, 180), rng.uniform(-180, -175)])
+    latitude = rng.choice([rng.uniform(-LATITUDE_MAX, LATITUDE_MAX), rng.uniform(80, LATITUDE_MAX)])
+    return Place(longitude, latitude * rng.choice([-1, 1]))
+
+
+def test_any_score_is_some_place() -> None:
+    for score in (0.0, -1.0, 0.5, 2.0**53, 2.0**70, float("inf"), float("-inf")):
+        place = geohash.place_of(score)
+        assert abs(place.longitude) <= 180
+        assert abs(place.latitude) <= LATITUDE_MAX
+        assert len(geohash.text_of(score)) == 11
+
+
+def test_a_place_is_kept_to_less_than_a_metre() -> None:
+    rng = random.Random(1)
+    for place in [any_place(rng) for _ in range(1000)]:
+        assert geohash.distance(place, geohash.place_of(geohash.score_of(place))) < 1
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_nine_cells_cover_the_area_of_a_search(seed: int) -> None:
+    """Also behind a pole and the 180th meridian."""
+    rng = random.Random(seed)
+    places = [any_place(rng) for _ in range(500)]
+    for _ in range(100):
+        center, size = any_place(rng), 10 ** rng.uniform(3, 7.5)
+        shape = rng.choice([Circle(size), Box(size, 10 ** rng.uniform(3, 7.5))])
+        ranges = geohash.ranges(center, shape)
+        assert len(ranges) <= 9
+        for place in places:
+            if shape.distance(center, place) is not None:
+                assert any(first <= geohash.score_of(place) < end for first, end in ranges), (center, shape, place)
+
+
+def test_searches_look_at_little(shard: OneShard, monkeypatch: pytest.MonkeyPatch) -> None:
+    rng = random.Random(1)
+    words = [
+        word
+        for number in range(2000)
+        for word in (b"%f" % rng.uniform(-180, 180), b"%f" % rng.uniform(-85, 85), b"%d" % number)
+    ]
+    shard([b"GEOADD", b"k", *words])
+    looked: list[int] = []
+    read = SortedSetValue.slice
+
+    def slice_(self: SortedSetValue, start: int, stop: int) -> list[tuple[bytes, float]]:
+        looked.append(stop - start)
+        return read(self, start, stop)
+
+    monkeypatch.setattr(SortedSetValue, "slice", slice_)
+    assert shard("GEOSEARCH k FROMLONLAT 10 50 BYRADIUS 500 km")
+    assert 0 < sum(looked) < 50
+
+
+def test_events_of_the_keyspace(shard: OneShard) -> None:
+    observer = shard.db.observer = Observer()
+    observer.wanted = -1
+    for line, names in {
+        CITIES[0]: "new zadd", "GEOSEARCH k FROMLONLAT 15 37 BYRADIUS 200 km": "",
+        "GEOSEARCHSTORE to k FROMLONLAT 15 37 BYRADIUS 200 km": "new geosearchstore",
+        "GEORADIUS k 15 37 200 km STORE to": "georadiusstore", "GEORADIUS k 15 37 1 km STORE to": "del",
+    }.items():  # fmt: skip
+        shard(line)
+        events, _, _ = observer.take()
+        assert [name.decode() for _, name, _ in events] == names.split(), line
+
+
+@pytest.mark.parametrize(
+    ("line", "keys"),
+    [
+        ("GEORADIUS k 1 2 3 m", "k"), ("GEORADIUS k 1 2 3 m STORE to", "k to"),
+        ("GEORADIUS k 1 2 3 m STORE a STOREDIST to ASC", "k to"), ("GEORADIUS k 1 2 3 m STORE STORE ASC", "k STORE"),
+        ("GEORADIUSBYMEMBER k m 3 m store k", "k k"), ("GEORADIUSBYMEMBER k m 3 m STORE", "k"),
+    ],
+)  # fmt: skip
+def test_where_a_search_stores_is_known_before(line: str, keys: str) -> None:
+    args = line.encode().split()
+    spec = COMMANDS[args[0]]
+    assert b" ".join(spec_keys(spec, args)).decode() == keys
+    found = [(args[at].decode(), access[0]) for at, access in keys_and_access(spec, args)]
+    assert found == list(zip(keys.split(), ("RO", "OW"), strict=False))

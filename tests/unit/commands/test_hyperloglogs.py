@@ -1,0 +1,138 @@
+"""PFADD, PFCOUNT, PFMERGE and PFDEBUG: replies, errors, events, and the bytes that Redis keeps."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from respkv.commands.core.table import COMMANDS
+from respkv.keyspace import hyperloglog
+from respkv.keyspace.collections.encodings import Encodings
+from respkv.keyspace.events import Observer
+from respkv.keyspace.values import InDoubt
+from respkv.reply import OK, RespError, Simple
+from tests.support.one_shard import OneShard
+
+NOT_ONE = "WRONGTYPE Key is not a valid HyperLogLog string value."
+CORRUPTED = "INVALIDOBJ Corrupted HLL object detected"
+ABC = "PFADD k a b c"
+
+
+@pytest.fixture
+def shard(tmp_path: Path) -> Iterator[OneShard]:
+    shard = OneShard(tmp_path)
+    yield shard
+    shard.cask.close()
+
+
+def ask(shard: OneShard, line: str | list[bytes]) -> Any:
+    try:
+        return shard(line)
+    except InDoubt:  # a new count is kept
+        with shard.batch():
+            return shard(line)
+
+
+SCRIPTS: dict[str, list[tuple[str, Any]]] = {
+    "elements": [
+        ("PFCOUNT k", 0), ("PFADD k", 1), ("PFADD k", 0), ("PFCOUNT k", 0), (ABC, 1), (ABC, 0), ("PFCOUNT k", 3),
+        ("PFCOUNT k", 3), ("PFADD k 1 2 3 a", 1), ("PFCOUNT k", 6), ("PFCOUNT k none k", 6),
+        ("TYPE k", Simple(b"string")), ("OBJECT ENCODING k", b"raw"),
+    ],
+    "merge": [
+        (ABC, 1), ("PFADD l c d", 1), ("PFMERGE m k l none", OK), ("PFCOUNT m", 4), ("PFCOUNT k l", 4),
+        ("PFMERGE k", OK), ("PFDEBUG TODENSE l", 1), ("PFDEBUG todense l", 0), ("PFMERGE k l", OK), ("PFCOUNT k", 4),
+        ("PFDEBUG ENCODING k", Simple(b"dense")), ("PFMERGE new", OK), ("PFCOUNT new", 0),
+    ],
+    "expiry": [("SET k HYLL", OK), ("DEL k", 1), (ABC, 1), ("EXPIRE k 9", 1), ("PFADD k d", 1), ("PFCOUNT k", 4),
+               ("PFMERGE k", OK), ("PFDEBUG TODENSE k", 1), ("PFADD k e", 1), ("TTL k", 9)],
+    "refusals": [
+        ("SET s x", OK), ("SET e HYLL", OK), ("RPUSH l x", 1), ("PFADD s a", NOT_ONE), ("PFCOUNT e", NOT_ONE),
+        ("PFMERGE k s", NOT_ONE), ("PFCOUNT none s", NOT_ONE),
+        ("PFADD l a", "WRONGTYPE Operation against a key holding the wrong kind of value"), ("EXISTS k", 0),
+        ("PFDEBUG ENCODING k", "ERR The specified key does not exist"), (ABC, 1),
+        ("PFDEBUG x k", "ERR Unknown PFDEBUG subcommand 'x'"), ("APPEND k hello", 32), ("PFCOUNT k", CORRUPTED),
+        ("PFMERGE m k", CORRUPTED), ("PFDEBUG TODENSE k", CORRUPTED), ("EXISTS m", 0),
+        ("PFADD d a", 1), ("PFDEBUG TODENSE d", 1), ("PFDEBUG DECODE d", "ERR HLL encoding is not sparse"),
+        ("APPEND d x", 12305), ("PFCOUNT d", NOT_ONE),
+    ],
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("script", SCRIPTS.values(), ids=SCRIPTS)
+def test_replies(shard: OneShard, script: list[tuple[str, Any]]) -> None:
+    for line, wanted in script:
+        reply = ask(shard, line)
+        assert (reply.text if isinstance(reply, RespError) else reply) == wanted, line
+
+
+def test_the_bytes_are_those_of_redis_7_0(shard: OneShard) -> None:
+    ask(shard, ABC)
+    runs = b"\x60\xf3\x80\x50\xb1\x84\x4b\xfb\x80\x42\x5a"
+    assert shard("GET k") == b"HYLL\1\0\0\0" + bytes(7) + b"\x80" + runs
+    assert ask(shard, "PFDEBUG DECODE k") == b"Z:8436 v:1,1 Z:4274 v:2,1 Z:3068 v:1,1 Z:603"
+    ask(shard, "PFCOUNT k")
+    assert shard("GET k") == b"HYLL\1\0\0\0\3" + bytes(7) + runs
+    registers = ask(shard, "PFDEBUG GETREG k")
+    assert {at: register for at, register in enumerate(registers) if register} == {8436: 1, 12711: 2, 15780: 1}
+
+
+@pytest.mark.parametrize("count", [1, 50, 1500, 40_000])
+def test_estimates_are_near_and_do_not_depend_on_the_form(shard: OneShard, count: int) -> None:
+    elements = [b"%d" % number for number in range(count)]
+    ask(shard, "PFADD dense")
+    ask(shard, "PFDEBUG TODENSE dense")
+    for start in range(0, count, 700):
+        for key in (b"k", b"dense"):
+            shard([b"PFADD", key, *elements[start : start + 700]])
+    estimate = ask(shard, "PFCOUNT k")
+    assert abs(estimate - count) <= count // 20
+    assert ask(shard, "PFCOUNT dense") == ask(shard, "PFCOUNT k dense") == estimate
+    assert ask(shard, "PFDEBUG GETREG k") == ask(shard, "PFDEBUG GETREG dense")
+
+
+def test_it_is_sparse_up_to_a_limit(shard: OneShard) -> None:
+    shard.db.encodings = Encodings(hyperloglog_bytes=27)
+    for elements, form in (("a b c", b"sparse"), ("d", b"dense")):
+        ask(shard, f"PFADD k {elements}")
+        assert ask(shard, "PFDEBUG ENCODING k") == Simple(form)
+    assert ask(shard, "PFCOUNT k") == 4
+
+
+def test_damaged_ones_are_refused_or_counted(shard: OneShard) -> None:
+    rng = random.Random(1)
+    for count in [3] * 100 + [300] * 50 + [3000] * 20:
+        places = [hyperloglog.place(rng.randbytes(8)) for _ in range(count)]
+        value = bytearray(hyperloglog.raised(hyperloglog.EMPTY, places, 3000).data)
+        for _ in range(rng.randint(1, 5)):
+            value[rng.randrange(len(value))] = rng.randrange(256)
+        shard([b"SET", b"k", bytes(value)])
+        for line in ("PFCOUNT k", "PFCOUNT k k", "PFADD k a b c", "PFMERGE k", "PFDEBUG GETREG k"):
+            ask(shard, line)
+    shard([b"SET", b"k", hyperloglog.EMPTY + b"\x7f\xff" * 100_000])
+    assert isinstance(ask(shard, "PFCOUNT k k"), RespError)
+
+
+def test_events_of_the_keyspace(shard: OneShard) -> None:
+    observer = shard.db.observer = Observer()
+    observer.wanted = -1
+    for line, names in {
+        ABC: "new pfadd", "PFADD k a": "", "PFADD k d": "pfadd", "PFCOUNT k": "", "PFMERGE m k": "new pfadd",
+        "PFMERGE m": "pfadd", "PFDEBUG TODENSE m": "",
+    }.items():  # fmt: skip
+        ask(shard, line)
+        events, _, _ = observer.take()
+        assert [name.decode() for _, name, _ in events] == names.split(), line
+
+
+def test_the_self_test_passes(monkeypatch: pytest.MonkeyPatch) -> None:
+    self_test = COMMANDS[b"PFSELFTEST"].fn
+    assert self_test is not None
+    assert self_test(None) == OK
+    monkeypatch.setattr(hyperloglog, "estimate", lambda registers: registers[0])
+    with pytest.raises(RespError, match="TESTFAILED"):
+        self_test(None)

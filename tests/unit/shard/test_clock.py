@@ -1,0 +1,243 @@
+"""The time by which keys expire: it goes on at the pace of real time, whatever one clock shows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from respkv.cluster import timeofday
+from respkv.cluster.timeofday import BELIEVED_AFTER_S, TimeOfDay
+from respkv.keyspace import rdb
+from respkv.keyspace.values import STRING
+from respkv.raft.clock import Clock
+from respkv.reply import OK
+from respkv.shard.protocol.runs import BY_OP, Ops
+from respkv.shard.protocol.transaction import exec_args
+from respkv.shard.state.machine import Machine
+from tests.support.one_leader import Leader
+
+UNIX_S = 1_700_000_000.0
+HOUR_S = 3600.0
+YEAR_S = 365 * 24 * HOUR_S
+
+
+class Clocks:
+    """The clocks of one machine. `passes` looks at them as often as a node does."""
+
+    def __init__(self) -> None:
+        self.running_s = 5000.0
+        self.wall_ahead_s = UNIX_S - self.running_s
+        self.looks: list[Any] = []
+
+    def wall_s(self) -> float:
+        return self.running_s + self.wall_ahead_s
+
+    def passes(self, seconds: float) -> None:
+        for _ in range(round(seconds / 0.025)):
+            self.running_s += 0.025
+            for look in self.looks:
+                look()
+
+
+@pytest.fixture
+def clocks(monkeypatch: pytest.MonkeyPatch) -> Clocks:
+    clocks = Clocks()
+    monkeypatch.setattr(Clock, "now", staticmethod(lambda: clocks.running_s))
+    monkeypatch.setattr(timeofday.time, "time", clocks.wall_s)
+    return clocks
+
+
+# -- the time of day
+
+
+@pytest.fixture
+def day(clocks: Clocks) -> TimeOfDay:
+    day = TimeOfDay()
+    clocks.looks.append(day.now_ms)
+    return day
+
+
+def error_s(day: TimeOfDay, clocks: Clocks) -> float:
+    """By how much it is ahead of what is true."""
+    return day.now_ms() / 1000 - (clocks.running_s + UNIX_S - 5000)
+
+
+@pytest.mark.parametrize("jump_s", [HOUR_S, -HOUR_S, YEAR_S])
+def test_a_clock_that_is_wrong_for_a_moment_changes_nothing(clocks: Clocks, day: TimeOfDay, jump_s: float) -> None:
+    for _ in range(3):
+        clocks.passes(1)
+        clocks.wall_ahead_s += jump_s
+        clocks.passes(BELIEVED_AFTER_S - 1)
+        assert abs(error_s(day, clocks)) < 0.01
+        clocks.wall_ahead_s -= jump_s
+
+
+def test_a_jump_that_lasts_is_believed(clocks: Clocks, day: TimeOfDay) -> None:
+    """As when a virtual machine goes on after an hour."""
+    clocks.passes(1)
+    clocks.wall_ahead_s += HOUR_S
+    clocks.passes(BELIEVED_AFTER_S + 1)
+    assert abs(error_s(day, clocks) - HOUR_S) < 0.01
+    clocks.wall_ahead_s -= HOUR_S
+    clocks.passes(BELIEVED_AFTER_S + 1)
+    assert abs(error_s(day, clocks)) < 0.01
+
+
+def test_small_differences_are_made_up_for_without_a_jump(clocks: Clocks, day: TimeOfDay) -> None:
+    clocks.passes(1)
+    clocks.wall_ahead_s += 0.5
+    clocks.passes(10)
+    assert 0.09 < error_s(day, clocks) < 0.11
+    clocks.passes(50)
+    assert abs(error_s(day, clocks) - 0.5) < 0.01
+
+
+def test_a_small_difference_is_no_jump_either_when_a_node_is_heard_for_the_first_time(
+    clocks: Clocks, day: TimeOfDay
+) -> None:
+    clocks.passes(1)
+    clocks.wall_ahead_s -= 0.5
+    day.heard("b", int(clocks.wall_s() * 1000))
+    clocks.passes(10)
+    assert -0.11 < error_s(day, clocks) < -0.09
+
+
+@pytest.mark.parametrize("own_s", [HOUR_S, -HOUR_S])
+def test_one_wrong_clock_of_three_is_of_no_account(clocks: Clocks, own_s: float) -> None:
+    clocks.wall_ahead_s += own_s
+    day = TimeOfDay()
+    clocks.looks.append(day.now_ms)
+    for _ in range(100):
+        for peer in "bc":
+            day.heard(peer, int((clocks.running_s + UNIX_S - 5000) * 1000))
+        clocks.passes(1)
+        assert abs(error_s(day, clocks)) < 0.01
+
+
+def test_of_two_clocks_the_earlier_counts_and_a_near_one_not_at_all(clocks: Clocks, day: TimeOfDay) -> None:
+    day.heard("b", int((UNIX_S + HOUR_S) * 1000))
+    clocks.passes(1)
+    assert abs(error_s(day, clocks)) < 0.01
+    day.heard("b", int((clocks.wall_s() - 0.5) * 1000))
+    clocks.passes(60)
+    assert abs(error_s(day, clocks)) < 0.01
+
+
+# -- the time of a shard
+
+
+class Replica(Leader):
+    """A shard on one node, whose leader is whoever is asked."""
+
+    def __init__(self, path: Path, clocks: Clocks, entries: list[bytes]) -> None:
+        self.clocks = clocks
+        self.unix_ahead_s = 0.0
+        super().__init__(path, entries)
+
+    def unix_ms(self) -> int:
+        return int((self.clocks.wall_s() + self.unix_ahead_s) * 1000)
+
+    def open(self) -> None:
+        super().open()
+        self.clocks.looks.append(self.machine.tick)
+
+    def close(self) -> None:
+        self.clocks.looks.remove(self.machine.tick)
+        self.cask.close()
+
+    def ask(self, args: list[bytes]) -> Any:
+        """As the leader does it."""
+        self.follow()
+        return self.read(args) if Machine.can_read(args) else self.apply(Ops([args]))[0]
+
+    def __call__(self, line: str) -> Any:  # type: ignore[override]
+        return self.ask(line.encode().split())
+
+
+@pytest.fixture
+def replicas(tmp_path: Path, clocks: Clocks) -> Iterator[list[Replica]]:
+    entries: list[bytes] = []
+    replicas = [Replica(tmp_path / name, clocks, entries) for name in "ab"]
+    yield replicas
+    for replica in replicas:
+        replica.close()
+
+
+@pytest.mark.parametrize("ahead_s", [1.5, HOUR_S, 50 * YEAR_S])
+def test_expiry_goes_on_behind_an_entry_from_a_clock_that_was_ahead(
+    replicas: list[Replica], clocks: Clocks, ahead_s: float
+) -> None:
+    leader, other = replicas
+    leader.unix_ahead_s = ahead_s
+    leader("SET x 1")
+    leader.unix_ahead_s = 0
+    other.follow()
+    for next_leader in (leader, other, leader):
+        clocks.passes(10)
+        assert next_leader("SET lock 1 PX 1000") == OK
+        clocks.passes(0.9)
+        assert next_leader("GET lock") == b"1"
+        clocks.passes(0.2)
+        assert next_leader("GET lock") is None
+
+
+def test_a_shard_that_is_ahead_meets_the_time_of_day_again(replicas: list[Replica], clocks: Clocks) -> None:
+    leader, _ = replicas
+    leader.unix_ahead_s = 3
+    leader("SET x 1")
+    leader.unix_ahead_s = 0
+    clocks.passes(1)
+    assert leader.machine.time.ahead_ms() == 3000
+    clocks.passes(310)
+    assert leader.machine.stamp_ms() == int(clocks.wall_s() * 1000)
+
+
+def test_time_jumps_rightly_behind_a_day_without_the_shard(replicas: list[Replica], clocks: Clocks) -> None:
+    leader, _ = replicas
+    leader("SET session 1 EX 3600")
+    leader.close()
+    clocks.running_s += 24 * HOUR_S
+    leader.open()
+    assert leader("GET session") is None
+
+
+def test_what_a_replica_took_for_the_time_and_no_entry_has_does_not_bind_it(
+    replicas: list[Replica], clocks: Clocks
+) -> None:
+    leader, _ = replicas
+    leader("SET x 1 EX 100")
+    leader.unix_ahead_s = HOUR_S
+    clocks.passes(1)
+    leader.unix_ahead_s = 0
+    clocks.passes(1)
+    assert leader("TTL x") == 98
+
+
+def test_unix_times_count_by_the_time_of_day_on_a_shard_that_is_ahead(replicas: list[Replica], clocks: Clocks) -> None:
+    leader, other = replicas
+    leader.unix_ahead_s = YEAR_S
+    leader("SET x 1")
+    leader.unix_ahead_s = 0
+    clocks.passes(1)
+    at = int(UNIX_S) + 60
+    until = [
+        [b"EXPIREAT", b"key", b"%d" % at],
+        [b"PEXPIREAT", b"key", b"%d000" % at],
+        [b"GETEX", b"key", b"EXAT", b"%d" % at],
+        [b"SET", b"key", b"v", b"PXAT", b"%d000" % at],
+        [b"RESTORE", b"key", b"%d000" % at, rdb.dump(STRING, b"v"), b"REPLACE", b"ABSTTL"],
+    ]
+    for args in (*until, [BY_OP, b"\0mark", *until[0]], exec_args([], until[:1])):
+        leader("SET key v")
+        assert leader("TTL key") == -1
+        assert leader.ask(args) in (OK, 1, b"v", [1])
+        assert leader("TTL key") == 59
+    other.follow()
+    other.machine.tick()
+    for replica in replicas:
+        assert (replica("EXPIRETIME key"), replica("PEXPIRETIME key")) == (at, at * 1000)
+    clocks.passes(61)
+    assert other("EXISTS key") == 0

@@ -1,0 +1,89 @@
+"""Entries of version 0.1.0, which hold commands: each replica runs them, and all come to the same."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from respkv.cluster.slots import slot_of
+from respkv.shard.protocol.operations import EXPIRE_OP
+from respkv.shard.protocol.runs import BY_OP, LongPut, Ops
+from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, exec_args
+from respkv.shard.state import legacy
+from respkv.shard.state.legacy import Guarded
+from respkv.shard.state.machine import Machine
+from tests.support.one_leader import Leader, T, leading, old_entry, ops, puts
+
+VALUE = b"x" * 5000
+
+
+@pytest.fixture
+def replicas(tmp_path: Path) -> Iterator[list[Leader]]:
+    """Two of one log; the second has another clock, leads, and was asked for what is watched."""
+    entries: list[bytes] = []
+    with leading(tmp_path / "a", entries) as one, leading(tmp_path / "b", entries) as other:
+        other.now_ms = T + 10**9
+        other.machine.read([WATCH_OP, b"k", b"absent"])
+        yield [one, other]
+
+
+def add(replicas: list[Leader], *runs: Any, now_ms: int = T) -> None:
+    replicas[0].entries.append(old_entry(*runs, now_ms=now_ms))
+    for replica in replicas:
+        replica.follow()
+
+
+def fingerprints(replica: Leader, *keys: bytes) -> list[Watched]:
+    """What a transaction has brought along: the stamp is that of its leader, which is gone."""
+    return [Watched(key, replica.machine.db.fingerprint(key), 7) for key in keys]
+
+
+def values(replica: Leader, *keys: bytes) -> list[bytes | None]:
+    replica.machine.db.now_ms = replica.cask.clock_ms
+    return [replica.machine.db.string(key) for key in keys]
+
+
+def test_what_they_write_is_the_same_on_all_replicas_in_whole_records(replicas: list[Leader]) -> None:
+    add(replicas, puts(b"k", b"1"), ops("INCR k", f"SET long {VALUE.decode()}", "SET soon 1 PX 10", "GET k"))
+    transaction = exec_args([], ops("SET a 1", "INCR a").commands)
+    add(replicas, Ops([[BY_OP, b"mark", b"APPEND", b"k", b"0"], transaction]))
+    add(replicas, ops("SETRANGE long 0 abc", "PEXPIRE long 100000", "SETBIT long 80 1", "EXPIREAT k 9999999999"))
+    add(replicas, Ops([[EXPIRE_OP, b"soon", b"k"]]), now_ms=T + 10)
+    changed = b"abc" + VALUE[3:10] + bytes([VALUE[10] | 128]) + VALUE[11:]
+    for replica in replicas:
+        assert values(replica, b"k", b"a", b"long", b"soon") == [b"20", b"2", changed, None]
+        assert len(replica.cask) == 3
+        assert replica.cask.deltas_of(b"long") == []
+        replica.now_ms = T + 20
+    assert replicas[0].digest() == replicas[1].digest()
+    assert [replica.machine.db.patches for replica in replicas] == [True, True]
+
+
+def test_their_watched_keys_are_judged_by_what_they_hold(replicas: list[Leader]) -> None:
+    add(replicas, puts(b"k", b"1"))
+    untouched = fingerprints(replicas[0], b"k", b"absent")
+    add(replicas, Guarded([exec_args(untouched, [[b"SET", b"ran", b"1"]])]))
+    add(replicas, ops("SET k 1"), Guarded([exec_args(untouched, [[b"SET", b"not 1", b"1"]])]))
+    add(replicas, Guarded([[EXEC_OP]]), ops("INCR ran"))  # its leader has refused that one
+    add(replicas, puts(b"k", b"2"))
+    add(replicas, Guarded([exec_args(untouched, [[b"SET", b"not 2", b"1"]])]))
+    for replica in replicas:
+        assert values(replica, b"ran", b"not 1", b"not 2") == [b"2", None, None]
+
+
+def test_long_ones_are_applied_in_slices(replicas: list[Leader]) -> None:
+    value = bytes(range(256)) * 8192
+    runs = [LongPut(slot_of(b"long"), b"long", len(value)), puts(b"k", b"1"), ops("STRLEN long", "COPY long copy")]
+    body = [memoryview(value)[: 1 << 20], memoryview(value)[1 << 20 :]]
+    for replica in replicas:
+        machine: Machine = replica.machine
+        count = 0
+        for job in legacy.apply_in_slices(machine, 1, 1, old_entry(*runs)[1:], body):
+            assert machine.applied == 0
+            job()
+            count += 1
+        assert count > 1
+        assert values(replica, b"long", b"copy", b"k") == [value, value, b"1"]

@@ -1,0 +1,63 @@
+"""Reads at the machine: what one has told, no entry takes back."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from respkv.keyspace.values import InDoubt
+from respkv.shard.protocol.transaction import WATCH_OP, exec_args
+from tests.support.one_leader import Leader, leading
+
+READS = [
+    [b"GET", b"k"], [b"EXISTS", b"other", b"k"], [b"MGET", b"k", b"other"], [b"PTTL", b"k"],
+    [b"OBJECT", b"ENCODING", b"k"], [WATCH_OP, b"other", b"k"], exec_args([], [[b"GET", b"other"], [b"GET", b"k"]]),
+]  # fmt: skip
+
+
+@pytest.fixture
+def leader(tmp_path: Path) -> Iterator[Leader]:
+    with leading(tmp_path / "leader") as leader:
+        leader("SET other 1 PX 1000000", "SET k v PX 20")
+        yield leader
+
+
+@pytest.mark.parametrize("args", READS)
+def test_a_key_that_expired_by_this_clock_alone_is_left_to_an_entry(leader: Leader, args: list[bytes]) -> None:
+    leader.now_ms += 19
+    leader.machine.read(args)
+    leader.now_ms += 1
+    with pytest.raises(InDoubt):
+        leader.machine.read(args)
+    leader("SET unrelated 1")
+    leader.machine.read(args)
+
+
+def test_a_key_read_as_expired_is_not_found_alive_by_an_entry_that_was_under_way(leader: Leader) -> None:
+    leader.now_ms += 20
+    with pytest.raises(InDoubt):
+        leader.machine.read([b"GET", b"k"])
+    leader.now_ms -= 1
+    assert leader("EXPIRE k 1") == [1]
+    leader.now_ms += 1
+    assert leader.machine.read([b"GET", b"k"]) == b"v"
+
+
+def test_keys_that_are_not_named_leave_no_doubt_and_a_stale_read_knows_none(leader: Leader) -> None:
+    leader.now_ms += 20
+    assert leader.machine.read([b"GET", b"other"]) == b"1"
+    assert leader.machine.read([b"DBSIZE"]) == 1
+    assert leader.machine.read([b"GET", b"k"], stale=True) is None
+
+
+def test_a_string_that_expires_is_there_until_then(leader: Leader) -> None:
+    leader("SET k v PX 100")
+    assert leader.read([b"GET", b"k"]) == b"v"
+    held = leader.cask.cache.at_hand(b"k")
+    assert held == (leader.now_ms + 100, b"v")
+    assert leader.machine.live_value(held, 1.0) == b"v"
+    leader.now_ms += 100
+    assert leader.machine.live_value(held, 2.0) is False
+    assert leader.read([b"GET", b"k"]) is None

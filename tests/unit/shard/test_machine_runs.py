@@ -1,0 +1,152 @@
+"""What a leader runs is seen by nobody before its entry is applied, and then by all replicas."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from respkv.commands.core.table import COMMANDS
+from respkv.keyspace.db import Db
+from respkv.keyspace.events import EXPIRED, GENERIC, MISS, STRING, Event, Observer
+from respkv.keyspace.usage import Frequency
+from respkv.reply import OK
+from respkv.shard.state.executor import DamagedCommand, EndedCommand
+from tests.support.one_leader import Leader, damage, leading, ops, puts
+
+
+class Heard(Observer):
+    """Keeps what it has heard."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.heard: list[Event] = []
+        self.written: dict[bytes, bytes] = {}
+        self.wanted = GENERIC | STRING | EXPIRED | MISS
+
+    def committed(self, term: int) -> None:
+        self.heard += self.events
+        self.written |= self.writers
+        self.clear()
+
+    def missed(self, events: list[Event]) -> None:
+        self.heard += events
+
+
+@pytest.fixture
+def leader(tmp_path: Path) -> Iterator[Leader]:
+    with leading(tmp_path / "leader") as leader:
+        leader("SET n 1", "SET short abc", "SET soon 1 PX 1000", "SET gone 1 PX 5", "SET old 1")
+        leader(f"SET long {'x' * 5000}")
+        leader("GETBIT long 0")
+        leader.now_ms += 50
+        leader.machine.db.observer = Heard()
+        leader.machine.db.usage = usage = Frequency()
+        usage.log_factor = 0  # each use counts
+        leader.machine.db.idle.note(b"old", leader.now_ms - 5000, leader.now_ms)
+        yield leader
+
+
+def seen(leader: Leader) -> dict[str, Any]:
+    """All that tells whether something was done."""
+    machine, db = leader.machine, leader.machine.db
+    observer, usage = machine.db.observer, db.usage
+    assert isinstance(observer, Heard)
+    assert isinstance(usage, Frequency)
+    found = {
+        "state": leader.digest()[:2],
+        "counts": (machine.hits, machine.misses),
+        "uses": [usage.count(key) for key in (b"n", b"short", b"old", b"new")],
+        "idle": db.idle_ms(b"old"),
+        "raw": db.is_raw(b"short"),
+        "long": db.string_part(b"long", 0, 9),
+        "heard": (observer.heard.copy(), observer.written.copy()),
+        "due": db.deadlines.due(db.now_ms + 10**6, 9),
+        "stamps": dict(machine.watches.stamps),
+    }
+    assert (observer.events, observer.writers) == ([], {})
+    return found
+
+
+CHANGES = ops(
+    "GET n", "GET none", "INCR n", "APPEND short d", "SETRANGE long 3 abc", "TOUCH old", "SET new 1 PX 2000",
+    "DEL gone", "PERSIST soon", "EXISTS new none",
+)  # fmt: skip
+
+
+def test_a_run_that_is_not_committed_has_not_happened(leader: Leader) -> None:
+    leader.watch(b"n", b"short")
+    before = seen(leader)
+    assert leader.run(CHANGES, puts(b"plain", b"1")).replies[:4] == [b"1", None, 2, 4]
+    assert seen(leader) == before
+    assert leader.run(ops("FLUSHALL", "SET n 5"), CHANGES).replies[4] == 6
+    assert seen(leader) == before
+    assert leader("GET n", "GETRANGE long 0 8") == [b"1", b"x" * 9]
+
+
+def test_what_was_run_is_all_there_when_it_is_applied(leader: Leader) -> None:
+    leader.watch(b"n", b"short")
+    before = seen(leader)
+    leader.apply(CHANGES, puts(b"plain", b"1"))
+    after = seen(leader)
+    assert [name for name in before if before[name] == after[name]] == []
+    assert after["counts"] == (before["counts"][0] + 3, before["counts"][1] + 2)
+    assert (after["idle"], after["raw"], after["long"], after["stamps"]) == (0, True, b"xxxabcxxx", {})
+    assert after["due"] == [b"new"]
+    names = b" ".join(name for _, name, _ in after["heard"][0])
+    assert names == b"keymiss incrby append setrange set expire expired persist keymiss set"
+    leader.machine.db.idle.note(b"old", leader.now_ms - 5000, leader.now_ms)
+    leader("INCR old")
+    assert leader.machine.db.idle_ms(b"old") == 0
+
+
+def test_replicas_append_what_the_leader_has_run_whatever_their_clocks_and_chance_say(
+    leader: Leader, tmp_path: Path
+) -> None:
+    with leading(tmp_path / "other", leader.entries) as other:
+        other.now_ms = 0
+        for step in range(30):
+            leader.now_ms += 7
+            leader(f"SET at{step} {step} PX {step}", "APPEND log x", f"SETBIT bits {step * 999} 1", "INCRBYFLOAT f 0.1")
+            leader.apply(puts(b"plain", b"%d" % step), ops("RENAME plain moved", "COPY bits copy REPLACE"))
+            if step == 20:
+                leader("FLUSHALL", "SET n 1")
+            if step % 4 == 0:
+                other.follow()
+                other.restart()
+        other.follow()
+        other.now_ms = leader.now_ms
+        assert other.digest() == leader.digest()
+        assert len(other.machine.db.keys) > 5
+
+
+def test_a_fault_in_a_command_costs_its_client_the_reply_and_nobody_the_node(
+    leader: Leader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else the next leader would run it, too, and the one behind that."""
+
+    def faulty(db: Db, args: list[bytes], _context: Any) -> None:
+        db.set_string(args[1], b"half done")
+        raise AssertionError("a fault of ours")
+
+    monkeypatch.setitem(COMMANDS, b"APPEND", replace(COMMANDS[b"APPEND"], fn=faulty))
+    before = seen(leader)
+    with pytest.raises(EndedCommand, match="internal error") as ended:
+        leader.run(ops("INCR n"), puts(b"plain", b"1"), ops("GET n", "APPEND short x", "INCR n"))
+    assert ended.value.position == 2
+    assert seen(leader) == before
+    assert leader("GET n", "GET plain", "GET short") == [b"1", None, b"abc"]
+
+
+def test_damage_names_the_command_that_has_met_it_and_leaves_nothing(leader: Leader) -> None:
+    value = b"to be damaged" * 9
+    leader.put(b"bad", value)
+    leader.restart()  # nothing of it is in memory
+    damage(leader.cask, value)
+    with pytest.raises(DamagedCommand, match="not intact") as spoiled:
+        leader.run(ops("INCR n"), puts(b"plain", b"1"), ops("GET n", "APPEND bad x", "INCR n"))
+    assert spoiled.value.position == 2
+    assert leader("GET n", "GET plain", "SET bad again", "GET bad") == [b"1", None, OK, b"again"]

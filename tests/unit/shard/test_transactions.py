@@ -1,0 +1,261 @@
+"""Transactions at the machine: one state for all commands, and watched keys that cannot have been written unnoticed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from respkv.raft.group import Clock
+from respkv.reply import NULL_ARRAY, OK, RespError
+from respkv.shard.protocol.operations import EXPIRE_OP
+from respkv.shard.protocol.runs import LongPut, Ops
+from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Transaction, Watched, exec_args
+from respkv.shard.state import watches
+from respkv.shard.state.machine import Machine
+from tests.support.one_leader import Leader, leading, ops, puts, transaction, watched
+
+
+@pytest.fixture
+def leader(tmp_path: Path) -> Iterator[Leader]:
+    with leading(tmp_path / "leader") as leader:
+        yield leader
+
+
+# --- what an EXEC does ---
+
+
+def test_commands_see_each_other_and_errors_are_elements(leader: Leader) -> None:
+    leader("SET n 1", "SET s x")
+    reply = leader.exec([], "INCR n", "INCR s", "APPEND n 0", "GET n", "EXPIRE n nonsense", "DBSIZE")
+    assert reply == [2, RespError("ERR value is not an integer or out of range"), 2, b"20",
+                     RespError("ERR value is not an integer or out of range"), 2]  # fmt: skip
+    assert leader("GET n") == [b"20"]
+
+
+def test_a_transaction_is_one_frame_of_the_log(leader: Leader) -> None:
+    applied = leader.machine.applied
+    leader.exec([], "SET a 1", "DEL a", "SET b 2", "FLUSHALL", "SET c 3")
+    assert leader.machine.applied == applied + 1
+    assert leader("KEYS *") == [[b"c"]]
+
+
+def test_what_did_not_change_lets_it_run(leader: Leader) -> None:
+    leader.put(b"k", b"1")
+    watched = leader.watch(b"k", b"absent")
+    leader.put(b"other", b"1")
+    leader("DEL absent", "GET k", "PERSIST k", "EXPIRE absent 5", "SETNX k 2", "GETEX k", "SET k 2 NX")
+    assert leader.exec(watched, "SET done 1") == [OK]
+
+
+@pytest.mark.parametrize(
+    "change",
+    ["SET k 1", "SET k 2", "DEL k", "APPEND k 1", "EXPIRE k 100", "GETEX k EX 9", "SET absent 1", "RENAME k k2",
+     "COPY k absent", "FLUSHALL", "SETBIT k 1 1"],
+)  # fmt: skip
+def test_each_write_stops_it(leader: Leader, change: str) -> None:
+    leader.put(b"k", b"1")
+    watched = leader.watch(b"k", b"absent")
+    leader(change)
+    assert leader.exec(watched, "SET done 1") is NULL_ARRAY
+    assert leader("GET done") == [None]
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        [["SET k 2"], ["SET k 1"]],
+        [["DEL k"], ["SET k 1"]],
+        [["FLUSHALL"], ["SET k 1"]],
+        [["FLUSHALL", "SET k 1"]],
+        [["SET absent 1"], ["DEL absent"]],
+        [["SET absent 1", "DEL absent"]],
+        [["SET absent 1", "FLUSHALL", "SET k 1"]],
+        [["EXPIRE k 9"], ["PERSIST k"]],
+    ],
+    ids=str,
+)
+def test_a_change_that_was_taken_back_stops_it_too(leader: Leader, changes: list[list[str]]) -> None:
+    leader.put(b"k", b"1")
+    watched, before = leader.watch(b"k", b"absent"), leader.digest()[:2]
+    for lines in changes:
+        leader(*lines)
+    assert leader.digest()[:2] == before
+    assert leader.exec(watched, "SET done 1") is NULL_ARRAY
+
+
+def test_plain_puts_are_noticed_when_they_bring_the_same_value(leader: Leader) -> None:
+    leader.put(b"k", b"1")
+    watched = leader.watch(b"k")
+    leader.put(b"k", b"1")
+    assert leader.exec(watched, "SET done 1") is NULL_ARRAY
+
+
+def test_a_key_that_expires_stops_it_and_one_that_had_expired_does_not(leader: Leader) -> None:
+    leader("SET soon 1 PX 10", "SET gone 1 PX 1")
+    leader.now_ms += 5
+    gone, soon = leader.watch(b"gone"), leader.watch(b"soon")
+    assert leader.exec(gone) == []
+    leader.apply(Ops([[EXPIRE_OP, b"gone"]]))
+    assert leader.exec(gone) == []
+    leader.now_ms += 10
+    assert leader.exec(soon) is NULL_ARRAY
+
+
+def test_deleting_a_key_that_had_expired_is_no_write(leader: Leader) -> None:
+    leader("SET gone 1 PX 1")
+    leader.now_ms += 5
+    watched = leader.watch(b"gone")
+    leader("DEL gone")
+    assert leader.exec(watched) == []
+
+
+def test_flushing_does_not_touch_absent_keys(leader: Leader) -> None:
+    watched = leader.watch(b"absent")
+    leader("FLUSHALL")
+    assert leader.exec(watched) == []
+
+
+def test_two_clients_that_watch_the_same_key(leader: Leader) -> None:
+    first, second = leader.watch(b"n"), leader.watch(b"n")
+    assert leader.exec(first, "INCR n") == [1]
+    assert leader.exec(second, "INCR n") is NULL_ARRAY
+    assert leader.exec(leader.watch(b"n"), "INCR n") == [2]
+
+
+# --- stamps ---
+
+
+@pytest.mark.parametrize(
+    ("before", "stops"),
+    [
+        (puts(b"k", b"1"), True),
+        (LongPut(0, b"k", 1), True),
+        (ops("SET k 2", "SET k 1"), True),
+        (ops("DEL k"), True),
+        (ops("SET absent 1", "DEL absent"), True),
+        (ops("SET absent 1", "FLUSHALL", "SET k 1"), True),
+        (ops("FLUSHALL"), True),
+        (transaction([], "GET k", "APPEND k 1"), True),
+        (ops("DEL absent", "SET k 2 NX", "GET k"), False),
+        (puts(b"other", b"1"), False),
+        (Ops([[EXPIRE_OP, b"k"]]), False),
+    ],
+    ids=str,
+)
+def test_what_stands_before_it_in_its_entry_stops_it(leader: Leader, before: Ops | LongPut, stops: bool) -> None:
+    leader.put(b"k", b"1")
+    watching = transaction(leader.watch(b"k", b"absent"), "SET done 1")
+    body = (b"1",) if isinstance(before, LongPut) else ()
+    assert leader.apply(before, watching, body=body)[-1] == (NULL_ARRAY if stops else [OK])
+
+
+def test_of_two_in_one_entry_only_the_first_may_write_what_both_watch(leader: Leader) -> None:
+    first, second = (transaction(leader.watch(b"n"), "INCR n") for _ in range(2))
+    assert leader.apply(first, second) == [[1], NULL_ARRAY]
+
+
+def watches_behind(leader: Leader, *lines: str, then: tuple[str, ...] = ()) -> list[Watched]:
+    """What WATCH k finds behind writes of its own client in one entry, before others of `then`."""
+    replies = leader.apply(ops(*lines), Ops([[WATCH_OP, b"k"]]), ops(*then))
+    return watched((b"k",), replies[len(lines)])
+
+
+def test_what_is_watched_behind_a_write_of_the_same_entry_is_what_that_has_written(leader: Leader) -> None:
+    leader.put(b"k", b"1")
+    others = leader.watch(b"k")
+    own = watches_behind(leader, "SET k 2", "SET k 1")
+    assert own[0].fingerprint == others[0].fingerprint
+    assert leader.exec(others, "GET k") is NULL_ARRAY
+    assert leader.exec(own, "GET k") == [b"1"]
+    assert leader.exec(watches_behind(leader, "FLUSHALL", "SET k 1"), "GET k") == [b"1"]
+    for then in (("SET k 2", "SET k 1"), ("FLUSHALL", "SET k 1"), ("DEL k",)):
+        assert leader.exec(watches_behind(leader, "SET k 1", then=then), "GET k") is NULL_ARRAY
+
+
+def test_who_watches_while_a_write_is_under_way_is_stopped_by_it(leader: Leader) -> None:
+    """Even if its own client watches what that has written."""
+    leader.put(b"k", b"1")
+    ran = leader.run(ops("SET k 2"), Ops([[WATCH_OP, b"k"]]))
+    others = leader.watch(b"k")
+    own = watched((b"k",), leader.commit(ran)[1])
+    assert leader.exec(others, "GET k") is NULL_ARRAY
+    assert leader.exec(own, "GET k") == [b"2"]
+
+
+def test_another_leader_vouches_for_nothing(leader: Leader, tmp_path: Path) -> None:
+    stamps = leader.watch(b"k")
+    with leading(tmp_path / "other") as other:
+        other.watch(b"k")
+        assert other.exec(stamps) is NULL_ARRAY
+    leader.machine.watches.clear()  # as at each change of its role
+    assert leader.exec(stamps) is NULL_ARRAY
+
+
+def test_stamps_are_kept_for_a_time_and_for_so_many_keys(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watches, "STAMPS_MAX", 3)
+    first, *others = [leader.watch(b"%d" % number) for number in range(4)]
+    assert leader.exec(first) is NULL_ARRAY
+    assert [leader.exec(other) for other in others] == [[], [], []]
+    later = Clock.now() + watches.WATCH_S + 1
+    monkeypatch.setattr(Clock, "now", lambda: later)
+    leader("SET other 1")
+    assert leader.machine.watches.stamps == {}
+
+
+# --- what comes from other nodes ---
+
+
+def exec_of(*commands: list[bytes], watched: tuple[Watched, ...] = ()) -> list[bytes]:
+    return exec_args(watched, list(commands))
+
+
+@pytest.mark.parametrize(
+    "args",
+    [exec_of(), exec_of([b"GET", b"k"]), exec_of([b"SET", b"k", b"v"]), [WATCH_OP, b"k"], [EXPIRE_OP, b"k"],
+     exec_of(watched=(Watched(b"k", b"", 1),))],
+)  # fmt: skip
+def test_what_an_entry_may_hold(args: list[bytes]) -> None:
+    assert Machine.can_run(args)
+
+
+@pytest.mark.parametrize(
+    "args",
+    [
+        [EXEC_OP],
+        [EXEC_OP, b""],
+        [EXEC_OP, b"\xc1"],
+        [EXEC_OP, exec_of()[1], b"more"],
+        exec_of([]),
+        exec_of([b"GET"]),
+        exec_of([b"PING"]),
+        exec_of([b"NO"]),
+        exec_of(exec_of()),
+        exec_of([WATCH_OP, b"k"]),
+        exec_of([EXPIRE_OP, b"k"]),
+        [b"\0other"],
+    ],
+)
+def test_what_no_entry_may_hold(args: list[bytes]) -> None:
+    assert not Machine.can_run(args)
+
+
+def test_only_transactions_of_reads_that_watch_nothing_are_reads() -> None:
+    assert Machine.can_read(exec_of([b"GET", b"k"], [b"DBSIZE"]))
+    assert Machine.can_read([WATCH_OP, b"k"])
+    assert not Machine.can_read(exec_of([b"GET", b"k"], [b"SET", b"k", b"v"]))
+    assert not Machine.can_read(exec_of([b"GET", b"k"], watched=(Watched(b"k", b"", 1),)))
+    assert not Machine.can_read([EXEC_OP])
+    assert not Machine.can_read([EXEC_OP, b"\xc1"])
+
+
+def test_a_read_sees_one_state_and_an_expired_key_is_absent(leader: Leader) -> None:
+    leader("SET a 1 PX 5", "SET b 2")
+    leader.now_ms += 10
+    assert leader.read(exec_of([b"GET", b"a"], [b"GET", b"b"], [b"DBSIZE"])) == [None, b"2", 1]
+
+
+def test_fields_of_a_transaction_that_are_no_strings_are_refused() -> None:
+    assert Transaction([], []).watched == []
+    assert not Machine.can_run([EXEC_OP, b"\x92\x90\x91\x91\x01"])  # [[], [[1]]]

@@ -1,0 +1,77 @@
+"""Clients that wait for a key, as the leaders of its shard know them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from respkv.shard.protocol.entry import encode_replies
+from respkv.shard.protocol.runs import Ops
+from respkv.shard.state import wait_queues
+from respkv.shard.state.wait_queues import BLOCK_OP, UNKNOWN, WAITING, WITHDRAW_OP
+from tests.support.one_leader import Leader, leading
+
+PUSH = [b"RPUSH", b"k", b"a"]
+
+
+def block(number: int, known: int = -1) -> list[bytes]:
+    return [BLOCK_OP, b"n2", b"%d" % number, b"5", b"%d" % known, b"BLPOP", b"k", b"0"]
+
+
+def withdraw(number: int, known: int) -> list[bytes]:
+    return [WITHDRAW_OP, b"n2", b"%d" % number, b"%d" % known]
+
+
+@pytest.fixture
+def leader(tmp_path: Path) -> Iterator[Leader]:
+    with leading(tmp_path) as leader:
+        leader("SET other 1")
+        yield leader
+
+
+def run(leader: Leader, *commands: list[bytes]) -> list[Any]:
+    """One entry, of which the replica takes note as `respkv.shard.pipeline.blocked` has it."""
+    result = leader.run(Ops(list(commands)))
+    replies = leader.commit(result)
+    for name, reply in result.served:
+        leader.machine.lines.note(leader.machine.applied, name, encode_replies([reply]))
+    return replies
+
+
+def test_who_waits_is_served_once_whoever_asks_again(leader: Leader) -> None:
+    assert run(leader, block(1)) == [[WAITING, 1, b"BLPOP", b"k", b"0"]]
+    assert run(leader, block(1, 1)) == [[WAITING, 2, b"BLPOP", b"k", b"0"]]
+    assert run(leader, PUSH, PUSH) == [1, 1]
+    assert run(leader, block(1, 2), withdraw(1, 2), [b"LLEN", b"k"]) == [[b"k", b"a"], [[b"k", b"a"]], 1]
+
+
+def test_a_run_that_is_dropped_has_moved_nobody(leader: Leader) -> None:
+    run(leader, block(1))
+    leader.run(Ops([block(2), withdraw(2, 0), withdraw(1, 1), PUSH]))
+    assert run(leader, PUSH, PUSH) == [1, 1]
+    assert run(leader, withdraw(1, 1), withdraw(2, 1)) == [[[b"k", b"a"]], None]
+
+
+def test_a_leader_serves_nobody_whom_another_one_may_have_served(leader: Leader) -> None:
+    run(leader, block(1))
+    run(leader, PUSH)
+    leader.restart()
+    assert run(leader, PUSH, block(1, 2), withdraw(1, 2)) == [1, UNKNOWN, UNKNOWN]
+    assert run(leader, block(2, 3)) == [[b"k", b"a"]]
+
+
+def test_a_leader_knows_what_it_has_forgotten(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wait_queues, "_SERVED_MAX", 1)
+    for number in (1, 2):
+        run(leader, block(number))
+        run(leader, PUSH)
+    assert run(leader, PUSH, block(1, 2), block(2, 4)) == [1, UNKNOWN, [b"k", b"a"]]
+
+
+def test_who_waits_stays_in_line_while_the_key_has_another_type(leader: Leader) -> None:
+    run(leader, [b"SET", b"k", b"text"])
+    assert run(leader, block(1, 2))[0][0] == WAITING
+    assert run(leader, [b"DEL", b"k"], PUSH, [b"EXISTS", b"k"]) == [1, 1, 0]

@@ -1,0 +1,230 @@
+"""A disk that is nearly full gets back the room of what is dead, and merges leave the reserve alone."""
+
+from __future__ import annotations
+
+import errno
+import os
+from itertools import pairwise
+from pathlib import Path
+
+from respkv.storage import Bitcask, check
+from respkv.storage.bitcask import maintenance
+from tests.unit.storage.test_bitcask import QuickDisk, contents
+from tests.unit.storage.test_merge import keep_up
+
+SEGMENT = 1 << 20
+VALUE = bytes(1000)
+
+
+class Small(QuickDisk):
+    """A disk of `size_bytes`, on which others than the log have `others_bytes`."""
+
+    def __init__(self, size_bytes: int) -> None:
+        self.size_bytes = size_bytes
+        self.others_bytes = 0
+
+    def free_bytes(self, directory: Path) -> int:
+        used = sum(path.stat().st_blocks * 512 for path in directory.iterdir())
+        return self.size_bytes - self.others_bytes - used
+
+
+def fill(cask: Bitcask, keys: range) -> None:
+    for key in keys:
+        cask.put(b"%d" % key, VALUE)
+
+
+def reclaim(cask: Bitcask) -> None:
+    cask.reclaim()
+    assert cask.reclaiming
+    keep_up(cask)
+    assert not cask.reclaiming
+
+
+def test_the_active_file_gives_back_what_is_dead_in_it(tmp_path: Path) -> None:
+    with Bitcask(tmp_path, segment_bytes=SEGMENT) as cask:
+        fill(cask, range(800))
+        for key in range(0, 800, 4):
+            cask.delete(b"%d" % key)
+        before, file_bytes = contents(cask), cask.file_bytes
+        cask.merge()
+        assert cask.file_bytes == file_bytes, "nothing else gives it back"
+        reclaim(cask)
+        assert cask.file_bytes < 0.8 * file_bytes
+        assert contents(cask) == before
+    assert check(tmp_path) == []
+    with Bitcask(tmp_path, segment_bytes=SEGMENT) as cask:
+        assert contents(cask) == before
+        assert cask.put(b"more", b"1") is None
+
+
+def test_wholly_goes_on_as_long_as_there_is_something_to_gain(tmp_path: Path) -> None:
+    left = []
+    for wholly in (False, True):
+        with Bitcask(tmp_path / str(wholly), segment_bytes=SEGMENT) as cask:
+            fill(cask, range(8000))
+            for key in range(0, 8000, 5):
+                cask.delete(b"%d" % key)
+            keep_up(cask)
+            before = contents(cask)
+            cask.reclaim(wholly=wholly)
+            keep_up(cask)
+            assert not cask.reclaiming
+            assert contents(cask) == before
+            left.append(cask.file_bytes)
+    assert left[1] < 0.95 * left[0]
+
+
+def test_an_active_file_in_which_little_is_dead_goes_on(tmp_path: Path) -> None:
+    with Bitcask(tmp_path, segment_bytes=SEGMENT) as cask:
+        fill(cask, range(800))
+        fill(cask, range(30))  # less than a sixteenth of a segment
+        reclaim(cask)
+        assert [file.name.first_id for file in cask.files] == [1]
+        cask.delete(b"799")
+    with Bitcask(tmp_path, segment_bytes=SEGMENT) as cask:
+        fill(cask, range(70))
+        reclaim(cask)
+        assert len(cask.files) == 2, "it counts what earlier processes have written"
+
+
+def test_the_file_of_a_long_commit_does_not_end_before_it(tmp_path: Path) -> None:
+    with Bitcask(tmp_path, segment_bytes=SEGMENT) as cask:
+        fill(cask, range(200))
+        for key in range(200):
+            cask.delete(b"%d" % key)
+        batch = cask.batch()
+        batch.put_long(0, b"long", [memoryview(bytes([part]) * 100_000) for part in range(3)])
+        commit = cask.commit_in_slices(batch, cask.applied + 1, 1, 1)
+        next(commit)()
+        reclaim(cask)
+        for write in commit:
+            write()
+        before = contents(cask)
+        assert len(before[b"long"].value) == 300_000  # type: ignore[union-attr]
+        reclaim(cask)
+        assert len(cask.files) == 2
+        assert contents(cask) == before
+    with Bitcask(tmp_path, segment_bytes=SEGMENT) as cask:
+        assert contents(cask) == before
+
+
+def test_what_gives_back_most_is_merged_first_and_then_what_is_not_worth_it_otherwise(tmp_path: Path) -> None:
+    with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=QuickDisk()) as cask:
+        fill(cask, range(4000))
+        for key in (*range(0, 900, 5), *range(2100, 3000)):
+            cask.delete(b"%d" % key)
+        file_bytes = [cask.file_bytes]
+        for _ in range(5):
+            reclaim(cask)
+            file_bytes.append(cask.file_bytes)
+        given_back = [before - after for before, after in pairwise(file_bytes)]
+        assert given_back[0] > 800_000
+        assert 150_000 < given_back[1] < 300_000
+        assert given_back[-1] == 0, "there is nothing left"
+
+
+def test_a_merge_for_which_there_is_no_room_beyond_the_reserve_gives_way_to_one_that_fits(tmp_path: Path) -> None:
+    disk = Small(8 << 20)
+    with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=disk) as cask:
+        fill(cask, range(4000))
+        for key in (*range(0, 900, 3), *range(1900, 3100)):
+            cask.delete(b"%d" % key)
+        before, file_bytes = contents(cask), cask.file_bytes
+        cask.reserve_bytes = 1 << 20
+        disk.others_bytes = disk.free_bytes(tmp_path) - (3 << 19)  # half a segment
+        cask.reclaim()
+        for task in cask.maintain():
+            if task is not None:
+                task()
+            assert disk.free_bytes(tmp_path) > cask.reserve_bytes - (64 << 10)
+        assert file_bytes - cask.file_bytes > 800_000
+        for _ in range(3):
+            reclaim(cask)
+        assert cask.file_bytes < 2_800_000, "then there is room for the others"
+        assert contents(cask) == before
+
+
+def test_a_merge_that_comes_to_the_reserve_is_undone_and_tried_anew_much_later(tmp_path: Path) -> None:
+    disk = Small(8 << 20)
+    with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=disk) as cask:
+        fill(cask, range(2000))
+        for key in range(0, 900, 3):
+            cask.delete(b"%d" % key)
+        keep_up(cask)
+        before, file_bytes = contents(cask), cask.file_bytes
+        cask.reserve_bytes = 1 << 20
+        cask.reclaim()
+        for task in cask.maintain():
+            if task is not None:
+                task()
+            if list(tmp_path.glob("*.data.tmp")):
+                disk.others_bytes = disk.size_bytes  # others are faster
+        assert not list(tmp_path.glob("*.tmp"))
+        assert (contents(cask), cask.file_bytes) == (before, file_bytes)
+        disk.others_bytes = 0
+        reclaim(cask)
+        assert cask.file_bytes == file_bytes
+        for _ in range(maintenance.NO_ROOM_RUNS):
+            keep_up(cask)
+        reclaim(cask)
+        assert cask.file_bytes < 0.9 * file_bytes
+        assert contents(cask) == before
+
+
+def test_files_that_are_wholly_dead_go_also_where_less_than_the_reserve_is_free(tmp_path: Path) -> None:
+    disk = Small(8 << 20)
+    with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=disk) as cask:
+        fill(cask, range(3500))
+        batch = cask.batch()
+        batch.clear()
+        cask.commit(batch, cask.applied + 1, 1, 1)
+        cask.reserve_bytes, disk.others_bytes = 1 << 20, disk.size_bytes
+        reclaim(cask)
+        assert cask.file_bytes < 1000
+
+
+def test_a_hint_leaves_the_reserve_alone(tmp_path: Path) -> None:
+    disk = Small(8 << 20)
+    with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=disk) as cask:
+        fill(cask, range(1500))
+        cask.reserve_bytes = disk.size_bytes
+        keep_up(cask)
+        assert [file.hinted for file in cask.files] == [False, False]
+        cask.reserve_bytes = 1 << 20
+        for _ in range(maintenance.NO_ROOM_RUNS):
+            keep_up(cask)
+        assert [file.hinted for file in cask.files] == [True, False]
+
+
+def test_a_disk_without_room_for_a_new_file_keeps_the_active_one(tmp_path: Path) -> None:
+    class Full(QuickDisk):
+        full = False
+
+        def create(self, path: Path, size_bytes: int = 0, mode: int = 0o644) -> int:
+            if self.full:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            return super().create(path, size_bytes, mode)
+
+    disk = Full()
+    with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=disk) as cask:
+        fill(cask, range(600))
+        fill(cask, range(300))
+        disk.full = True
+        reclaim(cask)
+        cask.put(b"it goes", b"on")
+        disk.full = False
+        reclaim(cask)
+        assert cask.file_bytes < 700_000
+
+
+def test_a_disk_that_does_not_tell_its_room_holds_up_nothing(tmp_path: Path) -> None:
+    class Silent(QuickDisk):
+        def free_bytes(self, directory: Path) -> int:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=Silent()) as cask:
+        cask.reserve_bytes = 1 << 20
+        for _ in range(3):
+            fill(cask, range(900))
+        keep_up(cask)
+        assert len(cask.files) == 2
