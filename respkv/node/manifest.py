@@ -22,9 +22,9 @@ from msgspec.structs import replace
 from respkv.cluster.topology import Topology
 from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk
-from respkv.node import shard_count
 from respkv.raft import identity, journal, segment
 from respkv.raft.log import ShardLog, Standing
+from respkv.shard.replica import shard_count
 from respkv.shard.replica.repair import StartError
 from respkv.storage import formats
 from respkv.storage.errors import NewerFormat

@@ -33,9 +33,8 @@ from respkv.fileio.disk import make_directory
 from respkv.log import set_level
 from respkv.net import tls
 from respkv.net.schema import BadMessage
-from respkv.node import manifest, shard_count
+from respkv.node import manifest
 from respkv.node.claims import State
-from respkv.node.fd_budget import SparingDisk
 from respkv.node.listeners import Doors
 from respkv.node.scheduler import Turn
 from respkv.node.vetting import Vetting
@@ -52,12 +51,14 @@ from respkv.server.host.acks import ACKS_ASK
 from respkv.server.host.endpoints import ANNOUNCE
 from respkv.server.limits.disk_space import Headroom
 from respkv.server.limits.eviction import SHARD_FULL
+from respkv.server.limits.fd_budget import SparingDisk
 from respkv.server.limits.maxclients import Places
 from respkv.server.metrics.histogram import Histogram
 from respkv.server.server import Server
 from respkv.shard.handle import Proposer
 from respkv.shard.pipeline.pace import Pace
 from respkv.shard.protocol.entry import FORMAT
+from respkv.shard.replica import shard_count
 from respkv.shard.replica.repair import StartError, open_journal
 from respkv.shard.replica.replica import Replica
 from respkv.storage.errors import StorageError

@@ -14,9 +14,9 @@ from respkv.config.example import is_example_secret
 from respkv.config.live import Live
 from respkv.fileio.disk import make_directory
 from respkv.net import tls
-from respkv.node import fd_budget
 from respkv.server.auth.access import Access
 from respkv.server.auth.renaming import renamed
+from respkv.server.limits import fd_budget
 from respkv.system import threads
 
 

@@ -18,14 +18,14 @@ import pytest
 
 from respkv.admin.client import parse_info
 from respkv.config import Config, ConfigError, Live, load
-from respkv.node import fd_budget
-from respkv.node.fd_budget import CLIENTS_MIN, SPARES, SparingDisk
+from respkv.server.limits import fd_budget
+from respkv.server.limits.fd_budget import CLIENTS_MIN, SPARES, SparingDisk
 from respkv.server.limits.maxclients import Places
 from tests.support.running import HOST, Wire, _started, eventually, free_ports
 
 LIMITS = """
 import resource, sys
-from respkv.node.fd_budget import allowed
+from respkv.server.limits.fd_budget import allowed
 resource.setrlimit(resource.RLIMIT_NOFILE, tuple(map(int, sys.argv[1:])))
 print(allowed(), *resource.getrlimit(resource.RLIMIT_NOFILE))
 """

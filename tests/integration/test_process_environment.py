@@ -82,7 +82,8 @@ def test_a_tool_whose_output_nobody_can_have_still_tells_by_its_status(
 
 
 def test_a_node_that_has_failed_ends_although_nobody_reads_its_log() -> None:
-    fail = "from respkv import log; from respkv.node import node; log.setup(); node.Node.fatal(None, OSError('a failed sync'))"
+    fail = "from respkv import log; from respkv.node import node; log.setup(); "
+    fail += "node.Node.fatal(None, OSError('a failed sync'))"
     script = f"import os\ntry:\n    {fail}\nfinally:\n    os._exit(7)  # a node would go on here\n"
     reader, writer = os.pipe()
     os.close(reader)

@@ -15,7 +15,7 @@ import structlog
 from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.config import Config, Live
-from respkv.node import fd_budget
+from respkv.server.limits import fd_budget
 from respkv.shard.pipeline.admission import Refusal
 from respkv.shard.replica.replica import Replica
 

@@ -23,12 +23,12 @@ import structlog
 from respkv.cluster.topology import Shard
 from respkv.config import Config
 from respkv.fileio.disk import Disk
-from respkv.node import shard_count
 from respkv.raft.identity import was_here
 from respkv.raft.journal import ForeignJournal, Journal
 from respkv.raft.log import Standing
 from respkv.raft.segment import JournalDamaged, list_segments
 from respkv.raft.snapshot import remove_leftovers
+from respkv.shard.replica import shard_count
 
 log = structlog.get_logger()
 

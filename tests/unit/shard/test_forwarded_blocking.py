@@ -17,7 +17,7 @@ from respkv.shard.pipeline.blocked import Blocked
 from respkv.shard.protocol.runs import AS_OP, Ops, sent_by
 from respkv.shard.protocol.transaction import exec_args
 from respkv.shard.state.wait_queues import BLOCK_OP, WAITING, WITHDRAW_OP
-from tests.unit.one_leader import leading
+from tests.support.one_leader import leading
 
 FULL = errors.misconf("no room")
 BRPOP = [b"BRPOP", b"jobs", b"1"]
