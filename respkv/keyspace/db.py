@@ -77,38 +77,38 @@ class Db:
     number: Final = 0
     """Of the database whose keys its methods take."""
 
-    def __init__(self, cask: Bitcask, deadlines: Deadlines | None = None) -> None:
-        self.cask = cask
-        self.now_ms = cask.clock_ms
+    def __init__(self, engine: Bitcask, deadlines: Deadlines | None = None) -> None:
+        self.engine = engine
+        self.now_ms = engine.clock_ms
         self.ahead_ms = 0
         """How far `now_ms` is ahead of Unix time, to convert times in commands and replies."""
         self.patches = True
         """Whether a change of a part of a long string is written as that."""
-        self.deadlines = deadlines or Deadlines(cask.expires)
-        self.idle = IdleTimes(cask)
+        self.deadlines = deadlines or Deadlines(engine.expires)
+        self.idle = IdleTimes(engine)
         self.usage: Usage | None = None  # while an eviction policy needs it
         self.observer: Observer | None = None
         self.suspender = Suspender()
-        self.pages = Pages(cask, check=self.suspender.check)
+        self.pages = Pages(engine, check=self.suspender.check)
         self.encodings = Encodings()
         self.keys = Keys(self, 0)
         self.awaited: Mapping[bytes, object] = {}
         """Keys for which somebody waits. Those of them that are written are noted in `ready`."""
         self.ready: dict[bytes, None] = {}
-        self._raws = RawStrings(cask)
-        self._strings = HeldStrings(cask)
-        self._expires = cask.expires
-        self._bucket_of = cask.bucket_of
-        self._stored = cask.find
-        self._at_hand = cask.cache.at_hand
+        self._raws = RawStrings(engine)
+        self._strings = HeldStrings(engine)
+        self._expires = engine.expires
+        self._bucket_of = engine.bucket_of
+        self._stored = engine.find
+        self._at_hand = engine.cache.at_hand
         self._batch: Batch | None = None
-        self._source: Bitcask | Batch = cask
+        self._source: Bitcask | Batch = engine
         self._changes: Changes | None = None
         self._databases: dict[int, Db] = {0: self}
 
     def reader(self) -> Db:
         """Another one on the same state, to read from it while commands are being run on this one."""
-        reader = Db(self.cask, self.deadlines)
+        reader = Db(self.engine, self.deadlines)
         reader.ahead_ms, reader.encodings = self.ahead_ms, self.encodings
         reader.idle, reader._raws = self.idle, self._raws
         return reader
@@ -142,7 +142,7 @@ class Db:
         if self._changes is not None:
             raise RuntimeError("commands are being run already")
         self.pages.begin()
-        self._changes = Changes(self.cask.batch())
+        self._changes = Changes(self.engine.batch())
         self._batch = self._source = self._changes.batch
 
     def end(self) -> Changes:
@@ -162,11 +162,11 @@ class Db:
         self.pages.forget()
 
     def _leave_run(self) -> None:
-        self._changes, self._batch, self._source = None, None, self.cask
+        self._changes, self._batch, self._source = None, None, self.engine
 
     def append(self, index: int, term: int, now_ms: int, columns: Columns, changes: Changes | None = None) -> None:
         """Appends what entry `index` holds."""
-        self.cask.append(index, term, now_ms, columns, {} if changes is None else changes.batch.changes)
+        self.engine.append(index, term, now_ms, columns, {} if changes is None else changes.batch.changes)
         self.applied(columns, changes)
 
     def applied(self, columns: Columns, changes: Changes | None) -> None:
@@ -175,8 +175,8 @@ class Db:
         if fields and fields[0] == CLEAR_FIELD:
             self.idle.clear()
             self.pages.clear()
-        if self._expires is not self.cask.expires:  # all was cleared
-            self._expires = self.cask.expires
+        if self._expires is not self.engine.expires:  # all was cleared
+            self._expires = self.engine.expires
             self.deadlines = Deadlines(self._expires)
         elif fields:
             self._note_deadlines(columns.keys, fields)
@@ -319,7 +319,7 @@ class Db:
         one, meter = self._string_or_none, Meter()
         if self._batch is not None:
             return meter.collect(map(one, keys))
-        found = zip(keys, map(self.cask.cache.at_hand, keys), strict=True)
+        found = zip(keys, map(self.engine.cache.at_hand, keys), strict=True)
         return [value if isinstance(value, bytes) else meter.add(one(key)) for key, value in found]
 
     def _string_or_none(self, key: bytes) -> bytes | None:
@@ -359,7 +359,7 @@ class Db:
 
     def require_certainty(self, key: bytes) -> None:
         """Raises `InDoubt` if a read finds `key` expired, and no entry has reached that time."""
-        if self._batch is None and self.cask.clock_ms < self._expires.get(key, 0) <= self.now_ms:
+        if self._batch is None and self.engine.clock_ms < self._expires.get(key, 0) <= self.now_ms:
             raise InDoubt
 
     # --- collections
@@ -460,7 +460,7 @@ class Db:
             return 0
         state = None if self._batch is None else self._batch.changes.get(key)
         if state is None or is_expiry(state):
-            return self.cask.type_of(key) & ~PARTED
+            return self.engine.type_of(key) & ~PARTED
         return state.type & ~PARTED if isinstance(state, Record) else STRING
 
     def rename(self, source: bytes, target: bytes, there: Db | None = None) -> None:
@@ -493,7 +493,7 @@ class Db:
 
     def place_of(self, key: bytes) -> int:
         """Keys in the order of this have their values one after the other on the disk."""
-        return self.cask.buckets[self.cask.bucket_of(key)].get(key, 0)
+        return self.engine.buckets[self.engine.bucket_of(key)].get(key, 0)
 
     def exists(self, key: bytes) -> bool:
         batch = self._batch
@@ -502,7 +502,7 @@ class Db:
         if isinstance(self._at_hand(key), bytes):
             return True
         at_ms = self._expires.get(key)
-        return at_ms > self.now_ms if at_ms else key in self.cask.buckets[self._bucket_of(key)]
+        return at_ms > self.now_ms if at_ms else key in self.engine.buckets[self._bucket_of(key)]
 
     def fingerprint(self, key: bytes) -> bytes:
         """A checksum of the key's contents, the same on every replica; empty if it is absent."""
@@ -525,7 +525,7 @@ class Db:
 
     def idle_ms(self, key: bytes) -> int:
         """For how long a live key was not used, as far as is known (see `idle`)."""
-        if self._batch is not None and (key in self._batch.changes or key not in self.cask):
+        if self._batch is not None and (key in self._batch.changes or key not in self.engine):
             return 0
         used_ms = self.idle.used_ms(key)
         if isinstance(self.usage, Recency):
@@ -549,7 +549,7 @@ class Db:
 
     def has_record(self, key: bytes) -> bool:
         """Whether there is a record of `key`, expired or not."""
-        return key in self.cask if self._batch is None else self._batch.has(key)
+        return key in self.engine if self._batch is None else self._batch.has(key)
 
     # --- writing ---
 

@@ -37,11 +37,11 @@ class Digest(NamedTuple):
 
 def digest(db: Db) -> Generator[None, None, Digest]:
     """Yields between slices of about 1.5 ms. Not to be called during a run. Raises `Damaged`."""
-    now_ms, first_applied = db.now_ms, db.cask.applied
-    applied = Applied(db.cask)
+    now_ms, first_applied = db.now_ms, db.engine.applied
+    applied = Applied(db.engine)
     total, count, cost = 0, 0, 0
-    for key in db.cask:
-        record = db.cask.get(key)
+    for key in db.engine:
+        record = db.engine.get(key)
         if record is None or 0 < record.expire_ms <= now_ms:
             continue
         record_type, value, cost_bytes = record.type & ~PARTED, record.value, _COST_BYTES
@@ -55,17 +55,17 @@ def digest(db: Db) -> Generator[None, None, Digest]:
         if cost >= _SLICE_COST:
             cost = 0
             yield
-    return Digest(total.to_bytes(_DIGEST_BYTES, "big"), count, first_applied, db.cask.applied)
+    return Digest(total.to_bytes(_DIGEST_BYTES, "big"), count, first_applied, db.engine.applied)
 
 
 def digest_of_value(db: Db, key: bytes) -> Generator[None, None, bytes]:
     """That of a key, but for its name and the time of its expiry; zeros if it is absent. As `digest`."""
-    record = db.cask.get(key) if db.exists(key) else None
+    record = db.engine.get(key) if db.exists(key) else None
     if record is None:
         return bytes(_DIGEST_BYTES)
     record_type, value = record.type & ~PARTED, record.value
     if record_type != STRING:
-        value = yield from digest_of_items(Applied(db.cask), key)
+        value = yield from digest_of_items(Applied(db.engine), key)
     return sha1(bytes((record_type, record.expire_ms > 0)) + value, usedforsecurity=False).digest()
 
 

@@ -29,23 +29,23 @@ _Marks = tuple[list[int], list[int]]
 class IdleTimes:
     """For the keys of one `Bitcask`. Times are Unix times in milliseconds."""
 
-    def __init__(self, cask: Bitcask) -> None:
-        self._cask = cask
+    def __init__(self, engine: Bitcask) -> None:
+        self._engine = engine
         self._marks: dict[int, _Marks] = {}  # file number to lengths of the file, and the clock at each
         self._notes: dict[bytes, tuple[int, int]] = {}  # key to when it was used, and when that was noted
 
     def observe(self) -> None:
         """To be called about once a second."""
-        cask = self._cask
-        active = cask.files[-1]
+        engine = self._engine
+        active = engine.files[-1]
         lengths, clocks = self._marks.setdefault(active.number, ([], []))
         if not lengths or lengths[-1] != active.length:
             lengths.append(active.length)
-            clocks.append(cask.clock_ms)
+            clocks.append(engine.clock_ms)
         if len(lengths) > _MARKS_MAX:
             del lengths[::2], clocks[::2]
-        if len(self._marks) > len(cask.files):
-            kept = {file.number for file in cask.files}
+        if len(self._marks) > len(engine.files):
+            kept = {file.number for file in engine.files}
             self._marks = {number: marks for number, marks in self._marks.items() if number in kept}
 
     def note(self, key: bytes, used_ms: int, now_ms: int) -> None:
@@ -76,23 +76,23 @@ class IdleTimes:
         """`used_ms` of each of `keys`, faster for thousands."""
         if self._notes:
             return list(map(self.used_ms, keys))
-        cask, found = self._cask, []
-        buckets, bucket_of, marks = cask.buckets, cask.bucket_of, self._marks
-        oldest = {file.number: file.clock_ms for file in cask.files}
+        engine, found = self._engine, []
+        buckets, bucket_of, marks = engine.buckets, engine.bucket_of, self._marks
+        oldest = {file.number: file.clock_ms for file in engine.files}
         for key in keys:
             location = newest(buckets[bucket_of(key)][key])
             number = location >> NUMBER_SHIFT
             lengths, clocks = marks.get(number, ((), ()))
             position = bisect_right(lengths, location >> OFFSET_SHIFT & OFFSET_MASK)
-            found.append(clocks[position] if position < len(lengths) else oldest.get(number, cask.clock_ms))
+            found.append(clocks[position] if position < len(lengths) else oldest.get(number, engine.clock_ms))
         return found
 
     def _written_ms(self, key: bytes) -> int:
-        cask = self._cask
-        location = newest(cask.buckets[cask.bucket_of(key)][key])
+        engine = self._engine
+        location = newest(engine.buckets[engine.bucket_of(key)][key])
         number, offset = location >> NUMBER_SHIFT, location >> OFFSET_SHIFT & OFFSET_MASK
         lengths, clocks = self._marks.get(number, ((), ()))
         position = bisect_right(lengths, offset)
         if position < len(lengths):
             return clocks[position]
-        return next((file.clock_ms for file in cask.files if file.number == number), cask.clock_ms)
+        return next((file.clock_ms for file in engine.files if file.number == number), engine.clock_ms)

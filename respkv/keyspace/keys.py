@@ -33,7 +33,7 @@ class Keys:
 
     def __len__(self) -> int:
         db = self._db
-        source = db.cask if db.batch is None else db.batch
+        source = db.engine if db.batch is None else db.batch
         return source.key_count(self._buckets) - len(self._expired())
 
     def __iter__(self) -> Iterator[bytes]:
@@ -65,10 +65,10 @@ class Keys:
 
     def random(self, rng: random.Random) -> bytes | None:
         """One of them, each equally likely; None if there is none."""
-        db, buckets, first = self._db, self._db.cask.buckets, self._buckets.start
-        if self._ends[0] != db.cask.applied:
+        db, buckets, first = self._db, self._db.engine.buckets, self._buckets.start
+        if self._ends[0] != db.engine.applied:
             sizes = map(len, islice(buckets, first, self._buckets.stop))
-            self._ends = (db.cask.applied, list(accumulate(sizes)))
+            self._ends = (db.engine.applied, list(accumulate(sizes)))
         ends = self._ends[1]
         applied, changes = ends[-1], {} if db.batch is None else db.batch.changes
         is_cleared = db.batch is not None and bool(db.batch.cleared)
@@ -83,7 +83,7 @@ class Keys:
                 is_candidate = key not in changes
             else:
                 key = next(islice(changes, position - applied, None))
-                is_candidate = db.cask.bucket_of(key) in self._buckets
+                is_candidate = db.engine.bucket_of(key) in self._buckets
             if is_candidate and db.exists(key):
                 return key[len(self._prefix) :]
         left = list(self)  # nearly all have expired, or are gone
@@ -95,8 +95,8 @@ class Keys:
         The count is exact if this database, or all others together, have at most `_KEYS_COUNTED` keys in the shard.
         Otherwise it is extrapolated from that many keys.
         """
-        cask, now_ms = self._db.cask, self._db.now_ms
-        expires, buckets = cask.expires, cask.buckets
+        engine, now_ms = self._db.engine, self._db.now_ms
+        expires, buckets = engine.expires, engine.buckets
         if not expires:
             return 0, 0
         own = buckets[self._buckets.start : self._buckets.stop]
@@ -116,7 +116,7 @@ class Keys:
 
     def _expiring(self, buckets: Sequence[Collection[bytes]]) -> Iterator[bytes]:
         """The keys with an expiry among the first `_KEYS_COUNTED` of `buckets`."""
-        return filter(self._db.cask.expires.__contains__, islice(chain.from_iterable(buckets), _KEYS_COUNTED))
+        return filter(self._db.engine.expires.__contains__, islice(chain.from_iterable(buckets), _KEYS_COUNTED))
 
     def _count_expiring(self, buckets: Sequence[Collection[bytes]]) -> int:
         total = sum(map(len, buckets))
@@ -153,7 +153,7 @@ class Keys:
             yield number - self._buckets.start, ([key for key in keys if key not in expired] if expired else keys)
 
     def _records(self, numbers: range) -> Iterator[tuple[int, Collection[bytes]]]:
-        buckets, batch, start = self._db.cask.buckets, self._db.batch, self._buckets.start
+        buckets, batch, start = self._db.engine.buckets, self._db.batch, self._buckets.start
         changed = {} if batch is None else batch.changed_in(numbers)
         is_cleared = batch is not None and batch.is_cleared(start)
         if not changed and not is_cleared:

@@ -23,23 +23,23 @@ def memory_usage(db: Db, key: bytes, samples: int) -> int:
     if collection is None:
         return _held(db, key) + OVERHEAD_BYTES + len(key) + (db.string_length(key) or 0)
     root = collection.root
-    usage = _held(db, key) + (db.cask.stored_bytes(key) or len(root.image()))
+    usage = _held(db, key) + (db.engine.stored_bytes(key) or len(root.image()))
     if isinstance(root, Root):
         for order, top in enumerate(root.tops):
             items = part_bytes = 0
             for node, at in _places(collection, root, order, samples):
                 part = part_key(root.family, node.numbers[at])
                 items += node.counts[at]
-                part_bytes += _held(db, part) + db.cask.stored_bytes(part)
+                part_bytes += _held(db, part) + db.engine.stored_bytes(part)
             usage += part_bytes * top.items // max(1, items)
     return usage
 
 
 def _held(db: Db, key: bytes) -> int:
     """The key itself, and its shares of the tables."""
-    cask = db.cask
+    engine = db.engine
     usage = getsizeof(key)
-    for table in (cask.buckets[cask.bucket_of(key)], cask.expires):
+    for table in (engine.buckets[engine.bucket_of(key)], engine.expires):
         if key in table:
             usage += getsizeof(table[key]) + getsizeof(table) // len(table)
     return usage

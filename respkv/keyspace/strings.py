@@ -18,16 +18,16 @@ HELD_BYTES_MAX: Final = 128 << 20
 _RAW_MAX: Final = 10_000
 
 
-def _place(cask: Bitcask, key: bytes) -> int:
-    place = cask.buckets[cask.bucket_of(key)].get(key, -1)
+def _place(engine: Bitcask, key: bytes) -> int:
+    place = engine.buckets[engine.bucket_of(key)].get(key, -1)
     return place if place < CHAIN_MIN else base_of(place)
 
 
 class HeldStrings:
     """Long strings in memory, up to `HELD_BYTES_MAX`: so SETBIT need not read all of one from disk."""
 
-    def __init__(self, cask: Bitcask) -> None:
-        self._cask = cask
+    def __init__(self, engine: Bitcask) -> None:
+        self._engine = engine
         self._strings: dict[bytes, tuple[int, bytearray]] = {}  # the oldest first
         self._bytes = 0
 
@@ -37,14 +37,14 @@ class HeldStrings:
             return None
         place, string = self._strings.pop(key)
         self._bytes -= len(string)
-        return string if place == _place(self._cask, key) else None
+        return string if place == _place(self._engine, key) else None
 
     def hold(self, key: bytes, string: bytearray) -> None:
         """`string` is what is stored under `key`."""
         if len(string) > HELD_BYTES_MAX:
             return
         self.take(key)
-        self._strings[key] = _place(self._cask, key), string
+        self._strings[key] = _place(self._engine, key), string
         self._bytes += len(string)
         while self._bytes > HELD_BYTES_MAX:
             self.take(next(iter(self._strings)))
@@ -54,13 +54,13 @@ class RawStrings:
     """The keys of strings whose OBJECT ENCODING is `raw` although they are short, as in Redis after APPEND, SETRANGE,
     SETBIT, BITFIELD or BITOP. Others follow from the value (`respkv.commands.keys.introspect`)."""
 
-    def __init__(self, cask: Bitcask) -> None:
-        self._cask = cask
+    def __init__(self, engine: Bitcask) -> None:
+        self._engine = engine
         self._entries: dict[bytes, range] = {}  # where the records of the entry lie that has stored each of them
 
     def note(self, keys: Iterable[bytes], entry_bytes: int) -> None:
         """Such strings have just been stored under `keys`, by an entry whose records take so many bytes."""
-        entries, file = self._entries, self._cask.files[-1]
+        entries, file = self._entries, self._engine.files[-1]
         end = locate(file.number, file.length, 0)
         entries.update(dict.fromkeys(keys, range(end - (entry_bytes << OFFSET_SHIFT), end)))
         if len(entries) > _RAW_MAX:
@@ -68,4 +68,4 @@ class RawStrings:
                 del entries[old]
 
     def __contains__(self, key: bytes) -> bool:
-        return key in self._entries and _place(self._cask, key) in self._entries[key]
+        return key in self._entries and _place(self._engine, key) in self._entries[key]

@@ -31,25 +31,25 @@ _TRIES_MIN: Final = 1000
 
 def keys_bytes(db: Db, rng: random.Random) -> int:
     """About what the keys of a shard take in memory."""
-    count = len(db.cask)
+    count = len(db.engine)
     if not count:
         return 0
     sample = random_keys(db, _SAMPLE, rng)
     names = count * sum(map(len, sample)) // max(1, len(sample))
-    parts = len(db.cask.buckets[PARTS_BUCKET])
-    return count * KEY_BYTES + names + len(db.cask.expires) * EXPIRY_BYTES + parts * PART_BYTES
+    parts = len(db.engine.buckets[PARTS_BUCKET])
+    return count * KEY_BYTES + names + len(db.engine.expires) * EXPIRY_BYTES + parts * PART_BYTES
 
 
 def random_keys(db: Db, wanted: int, rng: random.Random) -> list[bytes]:
     """About `wanted` keys from random buckets, expired ones included, of each database its share; or all if there are
     fewer."""
-    cask = db.cask
-    if len(cask) <= wanted:
-        return list(cask)
+    engine = db.engine
+    if len(engine) <= wanted:
+        return list(engine)
     found: list[bytes] = []
     for buckets in map(buckets_of, range(DATABASES_MAX)):
-        if count := cask.key_count(buckets):
-            found += _from_random(cask.buckets, buckets, count, -(-wanted * count // len(cask)), rng)
+        if count := engine.key_count(buckets):
+            found += _from_random(engine.buckets, buckets, count, -(-wanted * count // len(engine)), rng)
     return found
 
 
@@ -86,7 +86,7 @@ def _worths(db: Db, keys: list[bytes], how: str) -> list[int]:
     """For each key a number: the lowest goes first."""
     usage = db.usage
     if how == "ttl":
-        expires = db.cask.expires
+        expires = db.engine.expires
         return [expires.get(key, 0) for key in keys]
     if isinstance(usage, Frequency):
         return list(map(usage.count, keys))
@@ -98,7 +98,7 @@ def _worths(db: Db, keys: list[bytes], how: str) -> list[int]:
 
 def enough(db: Db, keys: list[bytes], wanted_bytes: int) -> list[bytes]:
     """The first of `keys` that together take so much memory, or all."""
-    expires = db.cask.expires
+    expires = db.engine.expires
     for count, key in enumerate(keys, 1):
         wanted_bytes -= KEY_BYTES + len(key) + (EXPIRY_BYTES if key in expires else 0)
         if wanted_bytes <= 0:
@@ -108,6 +108,6 @@ def enough(db: Db, keys: list[bytes], wanted_bytes: int) -> list[bytes]:
 
 def random_volatile(db: Db, wanted: int, rng: random.Random) -> list[bytes]:
     """`random_keys` of those that have an expiry."""
-    expires = db.cask.expires
+    expires = db.engine.expires
     found = list(expires) if len(expires) <= wanted else db.deadlines.sample(wanted, rng)
     return [key for key in found if timed_key(key) is None]

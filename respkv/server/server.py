@@ -170,7 +170,7 @@ class Server:
             replica.machine.db.encodings = encodings
             replica.machine.slow_s = self.timekeeper.slow_s
             replica.machine.scripts.busy_s = config.busy_reply_threshold_ms / 1000
-            replica.cask.merge_dead_ratio = config.merge_dead_ratio
+            replica.engine.merge_dead_ratio = config.merge_dead_ratio
         for proposer in self.proposers:
             proposer.timeout_s = config.cluster_timeout_ms / 1000
         self._dispatch_all(MEASURED, self.timekeeper.exact)

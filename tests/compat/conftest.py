@@ -60,7 +60,7 @@ def ours(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureReques
     """respkv's command functions alone."""
     target = LocalTarget(tmp_path_factory.mktemp("respkv"), request.param)
     yield target
-    target.cask.close()
+    target.engine.close()
 
 
 @pytest.fixture(scope="module", name="redis")

@@ -254,10 +254,10 @@ class ReplicasTarget:
                 self.machines.reverse()
                 self.paths.reverse()
             case 2 | 3:
-                rng.choice(self.machines).cask.merge()
+                rng.choice(self.machines).engine.merge()
             case 4:
                 which = rng.randrange(2)
-                self.machines[which].cask.close()
+                self.machines[which].engine.close()
                 self.machines[which] = self._open(self.paths[which])
             case 5 | 6:
                 self._apply(leader.run(leader.stamp_ms(), [Ops([[b"\0expire", *leader.due(100)]])]))
@@ -279,7 +279,7 @@ class ReplicasTarget:
 
     def close(self) -> None:
         for machine in self.machines:
-            machine.cask.close()
+            machine.engine.close()
 
 
 def small_pages(patch: pytest.MonkeyPatch, rng: random.Random) -> None:

@@ -95,8 +95,8 @@ class LocalTarget:
 
     def __init__(self, directory: Path, in_one_batch: bool, database: int = 0) -> None:
         self.in_one_batch = in_one_batch
-        self.cask = Bitcask(directory, **LAYOUT, segment_bytes=64 << 20, cache_bytes=1 << 20)
-        self.db = Db(self.cask)
+        self.engine = Bitcask(directory, **LAYOUT, segment_bytes=64 << 20, cache_bytes=1 << 20)
+        self.db = Db(self.engine)
         self.database = self.db.database(database)
         self.others = [self.db.database(number) for number in {0, 1, database, 15} - {database}]
 
@@ -126,9 +126,9 @@ class LocalTarget:
             assert spec.fn is not None
             if not spec.is_write and not self.in_one_batch:
                 with suppress(InDoubt):  # then as a write
-                    return plain(spec.fn(self.database, args, Context(self.cask.applied)))
+                    return plain(spec.fn(self.database, args, Context(self.engine.applied)))
             with nullcontext() if self.in_one_batch else writing(self.db):
-                return plain(spec.fn(self.database, args, Context(self.cask.applied)))
+                return plain(spec.fn(self.database, args, Context(self.engine.applied)))
         except RespError as error:
             return plain(error)
 

@@ -63,7 +63,7 @@ def redis(redis_port: int) -> Iterator[SocketTarget]:
 def ours(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[LocalTarget]:
     target = LocalTarget(tmp_path_factory.mktemp("respkv"), *request.param)
     yield target
-    target.cask.close()
+    target.engine.close()
 
 
 @settings(suppress_health_check=list(HealthCheck))

@@ -20,11 +20,11 @@ from tests.support.running import Wire, eventually, respkv
 def shard(tmp_path: Path) -> Iterator[OneShard]:
     shard = OneShard(tmp_path)
     yield shard
-    shard.cask.close()
+    shard.engine.close()
 
 
 def parts(shard: OneShard) -> int:
-    return len(shard.cask.buckets[PARTS_BUCKET])
+    return len(shard.engine.buckets[PARTS_BUCKET])
 
 
 def add(shard: OneShard, key: bytes, count: int) -> None:
@@ -50,7 +50,7 @@ def test_what_is_left_of_a_collection_is_found_and_that_of_others_stays(shard: O
     add(shard, b"b", 5000)
     kept = parts(shard)
     add(shard, b"a", 5000)
-    orphans = Orphans(shard.cask, shard.db.pages.new_names)
+    orphans = Orphans(shard.engine, shard.db.pages.new_names)
     assert sweep(shard, orphans) == 0
     if command == "FLUSHDB":  # of one database among others
         with shard.batch():
@@ -68,14 +68,14 @@ def test_what_is_left_of_a_collection_is_found_and_that_of_others_stays(shard: O
 
 def test_a_collection_that_was_renamed_or_written_meanwhile_keeps_its_parts(shard: OneShard) -> None:
     add(shard, b"a", 5000)
-    orphans, before = Orphans(shard.cask, shard.db.pages.new_names), parts(shard)
+    orphans, before = Orphans(shard.engine, shard.db.pages.new_names), parts(shard)
     steps = orphans.find()
     next(steps)
     shard("RENAME a b")
     assert not any(steps)
     assert not any(orphans.find())
     add(shard, b"b", 9000)
-    shard.cask.merge()
+    shard.engine.merge()
     assert not any(orphans.find())
     assert parts(shard) > before
     assert shard("SCARD b") == 9000
@@ -83,7 +83,7 @@ def test_a_collection_that_was_renamed_or_written_meanwhile_keeps_its_parts(shar
 
 def test_collections_that_became_large_since_are_known(shard: OneShard) -> None:
     """Without going over all parts for it."""
-    orphans = Orphans(shard.cask, shard.db.pages.new_names)
+    orphans = Orphans(shard.engine, shard.db.pages.new_names)
     add(shard, b"a", 5000)
     assert sweep(shard, orphans) == 0
     for number in range(3):
@@ -101,8 +101,8 @@ def test_a_removal_that_was_broken_off_is_finished(shard: OneShard) -> None:
     everything = parts(shard)
     assert everything > 2 * PARTS_MAX
     shard("DEL a")
-    assert sweep(shard, Orphans(shard.cask, shard.db.pages.new_names), steps=1) == PARTS_MAX
-    assert sweep(shard, Orphans(shard.cask, shard.db.pages.new_names)) == everything - PARTS_MAX
+    assert sweep(shard, Orphans(shard.engine, shard.db.pages.new_names), steps=1) == PARTS_MAX
+    assert sweep(shard, Orphans(shard.engine, shard.db.pages.new_names)) == everything - PARTS_MAX
     assert parts(shard) == 0
 
 

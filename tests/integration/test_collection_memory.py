@@ -28,7 +28,7 @@ from tests.support.running import Wire, eventually, respkv
 def shard(tmp_path: Path) -> Iterator[OneShard]:
     shard = OneShard(tmp_path)
     yield shard
-    shard.cask.close()
+    shard.engine.close()
 
 
 def fill(shard: OneShard, count: int, fields: int = 10) -> None:
@@ -80,8 +80,8 @@ def test_of_a_large_collection_stays_what_is_used(shard: OneShard, monkeypatch: 
     for field in fields * 2:
         assert shard([b"HGET", b"h0", field]) == b"value"
     read: list[bytes] = []
-    versions = shard.cask.versions
-    monkeypatch.setattr(shard.cask, "versions", lambda key, bucket: read.append(key) or versions(key, bucket))
+    versions = shard.engine.versions
+    monkeypatch.setattr(shard.engine, "versions", lambda key, bucket: read.append(key) or versions(key, bucket))
     for number in range(30):
         for field in fields[::10]:
             assert shard([b"HGET", b"h0", field]) == b"value"
@@ -157,11 +157,11 @@ def test_memory_comes_back_in_slices(shard: OneShard) -> None:
 @pytest.mark.parametrize("value_bytes", [10, 300, 1000, 6000])
 def test_what_is_added_is_not_written_over_and_over(shard: OneShard, value_bytes: int) -> None:
     """Whatever the size of the values: pages of a few long ones are full."""
-    before, count = shard.cask.written_bytes, 2_000_000 // (value_bytes + 40)
+    before, count = shard.engine.written_bytes, 2_000_000 // (value_bytes + 40)
     for start in range(0, count, 50):
         words = [(b"field:%d" % number, b"v" * value_bytes) for number in range(start, start + 50)]
         shard([b"HSET", b"k", *[word for pair in words for word in pair]])
-    assert shard.cask.written_bytes - before < 5 * count * (value_bytes + 40)
+    assert shard.engine.written_bytes - before < 5 * count * (value_bytes + 40)
 
 
 def test_what_is_counted_is_what_is_held_whatever_happens(shard: OneShard) -> None:
@@ -216,7 +216,7 @@ def test_nobody_reads_what_is_not_applied_however_little_memory_there_is(shard: 
     for number in range(3):
         with pytest.raises(InDoubt):
             db.collection(HashValue, b"h%d" % number)
-    db.append(db.cask.applied + 1, 1, db.now_ms, changes.batch.columns(), changes)
+    db.append(db.engine.applied + 1, 1, db.now_ms, changes.batch.columns(), changes)
     assert [shard(b"HGET h%d 1" % number) for number in range(3)] == [b"new"] * 3
 
 

@@ -52,7 +52,7 @@ def test_of_commands_that_run_together_only_those_fail_that_need_what_is_damaged
         async with serving(alone(tmp_path, **{"read-cache-bytes": "0"})) as (node,):
             await run(node, [b"APPEND", b"bad", LONG], [b"INCR", b"good"])
             await run(node, [b"SETRANGE", b"bad", b"0", b"x"])  # now it is known how long it is
-            damage(node.replicas[0].cask, LONG)
+            damage(node.replicas[0].engine, LONG)
             answers = await run(node, [b"INCR", b"good"], needs, [b"INCR", b"good"])
             assert (answers[0], answers[2]) == (2, 3)
             if needs[-1] == b"y":
@@ -71,7 +71,7 @@ def test_what_is_damaged_on_the_leader_is_written_by_the_next(tmp_path: Path, da
             (leader,) = [node for node in nodes if node.proposers[0].leads]
             await run(leader, [b"APPEND", b"bad", LONG])
             await run(leader, [b"SETRANGE", b"bad", b"0", b"x"])
-            damage(leader.replicas[0].cask, LONG)
+            damage(leader.replicas[0].engine, LONG)
             written = [b"SETRANGE", b"bad", b"10", data]
             answers = await asyncio.gather(*(run(node, [b"INCR", b"good"], written) for node in nodes))
             assert sorted(one[0] for one in answers) == [1, 2, 3]  # type: ignore[type-var]

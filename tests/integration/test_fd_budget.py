@@ -48,11 +48,11 @@ def test_clients_get_what_files_leave_but_never_more_than_was_asked_for(config: 
     live = Live(config)
     live.guard(lambda _config: pytest.fail("nobody has asked for anything") if not asked else None)
     asked = False
-    replica: Any = SimpleNamespace(cask=SimpleNamespace(files=range(0)), proposer=MagicMock())
+    replica: Any = SimpleNamespace(engine=SimpleNamespace(file_count=0), proposer=MagicMock())
     places = Places(live, [replica])
     most = live.config.maxclients
     assert 500 < most < 1000
-    for replica.cask.files, wanted in ((range(100), most - 100), (range(5000), CLIENTS_MIN), (range(50), most - 50)):
+    for replica.engine.file_count, wanted in ((100, most - 100), (5000, CLIENTS_MIN), (50, most - 50)):
         places.look()
         assert live.config.maxclients == wanted
     assert not live.changed  # CONFIG REWRITE would keep it
@@ -61,7 +61,7 @@ def test_clients_get_what_files_leave_but_never_more_than_was_asked_for(config: 
         live.set({"maxclients": str(most)})
     live.set({"maxclients": "300"})
     asked = False
-    for replica.cask.files, wanted in ((range(0), 300), (range(900), CLIENTS_MIN), (range(0), 300)):
+    for replica.engine.file_count, wanted in ((0, 300), (900, CLIENTS_MIN), (0, 300)):
         places.look()
         assert live.config.maxclients == wanted
     assert live.changed == {"maxclients"}

@@ -79,7 +79,7 @@ def test_a_thousand_changed_bits_never_cost_the_whole_string(
             for place in places:
                 wanted[place >> 3] |= 0x80 >> (place & 7)
             for node in nodes:
-                found = node.replicas[0].cask.get(KEY)
+                found = node.replicas[0].engine.get(KEY)
                 assert found is not None
                 assert found.value == wanted
 

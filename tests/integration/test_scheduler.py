@@ -161,7 +161,7 @@ def test_a_long_write_goes_on_turn_by_turn(tmp_path: Path) -> None:
                 node.proposers[0].join(part)
                 node.proposers[0].put(slot_of(b"key"), b"key", b"v" * value_bytes)
                 await part.wait()
-                record = node.replicas[0].cask.get(b"key")
+                record = node.replicas[0].engine.get(b"key")
                 assert record is not None
                 assert len(record.value) == value_bytes
 

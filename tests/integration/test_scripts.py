@@ -259,7 +259,7 @@ class Shard:
 def shard(tmp_path: Path) -> Iterator[Shard]:
     shard = Shard(tmp_path)
     yield shard
-    shard.machine.cask.close()
+    shard.machine.engine.close()
 
 
 def test_texts_that_were_not_used_for_long_make_room(shard: Shard, monkeypatch: pytest.MonkeyPatch) -> None:

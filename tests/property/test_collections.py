@@ -40,8 +40,8 @@ class World:
 
     def open(self) -> None:
         file_bytes = self.rng.choice((30_000, 1 << 20))
-        self.cask = Bitcask(self.path, **LAYOUT, segment_bytes=file_bytes)
-        self.db = Db(self.cask)
+        self.engine = Bitcask(self.path, **LAYOUT, segment_bytes=file_bytes)
+        self.db = Db(self.engine)
         self.db.now_ms = 1_700_000_000_000
         self.db.pages.limit(self.rng.choice((1 << 10, 1 << 14, 1 << 28)))
 
@@ -141,7 +141,7 @@ class World:
 
     def sweep(self) -> None:
         """Removes what is left of collections that are gone."""
-        for found in Orphans(self.db.cask, set()).find():
+        for found in Orphans(self.db.engine, set()).find():
             self.db.begin()
             remove_orphans(self.db, found)
             changes = self.db.end()
@@ -186,14 +186,14 @@ def test_collections_hold_what_was_put_into_them(tmp_path: Path, monkeypatch: py
         if rng.random() < 0.05:
             world.check()
         if rng.random() < 0.01:
-            world.cask.merge()
+            world.engine.merge()
         if rng.random() < 0.01:
-            world.cask.close()
+            world.engine.close()
             world.open()
     world.check()
     world.sweep()
-    assert len(world.cask.buckets[PARTS_BUCKET]) == world.count_parts()
-    world.cask.close()
+    assert len(world.engine.buckets[PARTS_BUCKET]) == world.count_parts()
+    world.engine.close()
 
 
 def test_numbers_of_parts_are_never_given_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -218,10 +218,10 @@ def test_numbers_of_parts_are_never_given_again(tmp_path: Path, monkeypatch: pyt
                 assert value.pop(gone) == fields.pop(gone)
                 fields[new] = b"v"
                 assert value.put(new, b"v")
-        world.db.pages = memory.Pages(world.cask)
+        world.db.pages = memory.Pages(world.engine)
         root = world.db.changing(HashValue, b"h").root
         assert isinstance(root, Root)
-        last = max(last, *(part_of(key)[1] for key in world.cask.buckets[PARTS_BUCKET]))
+        last = max(last, *(part_of(key)[1] for key in world.engine.buckets[PARTS_BUCKET]))
         assert root.last == last
     assert dict(world.db.changing(HashValue, b"h").items()) == fields
-    world.cask.close()
+    world.engine.close()

@@ -33,8 +33,8 @@ class World:
         self.open()
 
     def open(self) -> None:
-        self.cask = Bitcask(self.path, **LAYOUT, segment_bytes=self.rng.choice((30_000, 1 << 20)))
-        self.db = Db(self.cask)
+        self.engine = Bitcask(self.path, **LAYOUT, segment_bytes=self.rng.choice((30_000, 1 << 20)))
+        self.db = Db(self.engine)
 
     @contextmanager
     def run(self) -> Iterator[None]:
@@ -152,9 +152,9 @@ def test_fields_are_there_until_they_expire(tmp_path: Path, monkeypatch: pytest.
             doubts += 1
             world.check_single_fields()
         if rng.random() < 0.02:
-            world.cask.merge()
+            world.engine.merge()
         if rng.random() < 0.02:
-            world.cask.close()
+            world.engine.close()
             world.open()
     assert 0 < doubts < 700
     with world.run():
@@ -162,7 +162,7 @@ def test_fields_are_there_until_they_expire(tmp_path: Path, monkeypatch: pytest.
     world.now_ms += 100_000
     while world.db.deadlines.due(world.now_ms, 1):
         world.ring()
-    assert not world.cask.buckets[TIMERS_BUCKET]
+    assert not world.engine.buckets[TIMERS_BUCKET]
     world.db.now_ms = world.now_ms
     world.check()
-    world.cask.close()
+    world.engine.close()

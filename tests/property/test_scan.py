@@ -26,9 +26,9 @@ class SmallFiles(OneShard):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
-        self.cask.close()
-        self.cask = Bitcask(directory, **LAYOUT, segment_bytes=4096, merge_dead_ratio=0.05)
-        self.db = Db(self.cask)
+        self.engine.close()
+        self.engine = Bitcask(directory, **LAYOUT, segment_bytes=4096, merge_dead_ratio=0.05)
+        self.db = Db(self.engine)
         self.db.now_ms = NOW_MS
 
 
@@ -54,12 +54,12 @@ class Cluster:
         return reply[0], reply[1]
 
     def merge(self, shard: int) -> None:
-        self.shards[shard][0].cask.merge()
+        self.shards[shard][0].engine.merge()
 
     def close(self) -> None:
         for replicas in self.shards:
             for replica in replicas:
-                replica.cask.close()
+                replica.engine.close()
 
 
 steps = st.lists(

@@ -34,8 +34,8 @@ class World:
             self.db.changing(StreamValue, KEY).make_group(b"g", entry_id(0), 0)
 
     def open(self) -> None:
-        self.cask = Bitcask(self.path, **LAYOUT, segment_bytes=self.rng.choice((30_000, 1 << 20)))
-        self.db = Db(self.cask)
+        self.engine = Bitcask(self.path, **LAYOUT, segment_bytes=self.rng.choice((30_000, 1 << 20)))
+        self.db = Db(self.engine)
         self.db.pages.memory_bytes = self.rng.choice((1 << 14, 1 << 28))
 
     @property
@@ -101,9 +101,9 @@ def test_a_stream_holds_what_was_put_into_it(tmp_path: Path, monkeypatch: pytest
         if rng.random() < 0.05:
             world.check()
         if rng.random() < 0.01:
-            world.cask.merge()
+            world.engine.merge()
         if rng.random() < 0.01:
-            world.cask.close()
+            world.engine.close()
             world.open()
     world.check()
     with writing(world.db):
@@ -115,4 +115,4 @@ def test_a_stream_holds_what_was_put_into_it(tmp_path: Path, monkeypatch: pytest
         assert world.stream.trim(1 << 60) == len(world.entries)
         assert not list(world.stream.pending(group, end=ID_MAX))
     assert list(world.stream.entries()) == [] == list(world.stream.groups())
-    world.cask.close()
+    world.engine.close()

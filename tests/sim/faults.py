@@ -219,7 +219,7 @@ def _damage(world: World, rng: random.Random) -> None:
     node = world.bad_disk
     if not node.up:
         return
-    cask = rng.choice(list(node.replicas.values())).cask
+    cask = rng.choice(list(node.replicas.values())).engine
     places = [place for bucket in cask.buckets for place in bucket.values()]
     if places and not cask.closed:
         location = rng.choice(links(rng.choice(places)))

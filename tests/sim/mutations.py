@@ -566,9 +566,9 @@ def trimmed_too_far(replace: Callable[..., None]) -> None:
     original = Upkeep._trim
 
     def trim(self: Upkeep) -> None:
-        synced, self.cask.synced = self.cask.synced, self.group.applied
+        synced, self.engine.synced = self.engine.synced, self.group.applied
         original(self)
-        self.cask.synced = synced
+        self.engine.synced = synced
 
     replace(Upkeep, "_trim", trim)
 
@@ -649,7 +649,7 @@ def reads_what_was_run(replace: Callable[..., None]) -> None:
         try:
             return read(self, args)
         finally:
-            self.db._batch, self.db._source = None, self.cask
+            self.db._batch, self.db._source = None, self.engine
 
     replace(Executor, "run", remember)
     replace(Machine, "read", read_early)

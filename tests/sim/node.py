@@ -55,17 +55,17 @@ class SimReplica(Replica):
 
     host: SimNode
 
-    def _open_cask(self) -> Bitcask:
-        cask = super()._open_cask()
+    def _open_engine(self) -> Bitcask:
+        cask = super()._open_engine()
         self.host.casks.append(cask)
         return cask
 
     def _apply(self, index: int, term: int, command: bytes) -> None:
-        self.host.world.watch.applied(self, index, term, command, self.cask.applied)
+        self.host.world.watch.applied(self, index, term, command, self.engine.applied)
         super()._apply(index, term, command)
 
     def _apply_long(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
-        before, (command, *_) = self.cask.applied, self.group.log[index - self.group.log.base_index]
+        before, (command, *_) = self.engine.applied, self.group.log[index - self.group.log.base_index]
         is_over = super()._apply_long(index, term, head, body)
         if is_over:
             self.host.world.watch.applied(self, index, term, command, before)
@@ -96,7 +96,7 @@ class SimReplica(Replica):
                 next(steps)
             except StopIteration as end:
                 found = end.value
-                return found.last_applied, self.cask.clock_ms, found.value, found.keys
+                return found.last_applied, self.engine.clock_ms, found.value, found.keys
 
 
 class _Links(dict[str, None]):
@@ -482,7 +482,7 @@ class SimNode:
                 found.append(f"{where}: a window that is not empty")
             if replica.snapshots.senders or replica.receiver.busy or replica._incoming_path.exists():
                 found.append(f"{where}: a snapshot under way")
-            if any(Orphans(replica.cask, set()).find()):
+            if any(Orphans(replica.engine, set()).find()):
                 found.append(f"{where}: parts of collections that are gone")
         found += [f"client {number}" for number, connection in self.server.clients.items() if connection.waiting]
         return found

@@ -119,7 +119,7 @@ class Watch:
         shard, term, log = replica.shard.id, group.term, group.log
         if self._leaders.setdefault((shard, term), replica.node) != replica.node:
             raise Broken(f"shard {shard}: {self._leaders[shard, term]} and {replica.node} both lead term {term}")
-        for index in range(max(log.base_index, replica.cask.applied) + 1, self.applied_max[shard] + 1):
+        for index in range(max(log.base_index, replica.engine.applied) + 1, self.applied_max[shard] + 1):
             known = self._applied[shard].get(index)
             if known is not None and known[2] < term and log.term_at(index) != known[0]:
                 raise Broken(f"shard {shard}: {replica.node}, leader of term {term}, lacks the applied entry {index}")
@@ -195,7 +195,7 @@ class Watch:
     def _check_expired(self, replica: SimReplica) -> None:
         """By the time of its leader, which removes them."""
         until_ms = replica.machine.time.now_ms() - EXPIRED_MS
-        if left := [key for key, at_ms in replica.cask.expires.items() if at_ms < until_ms]:
+        if left := [key for key, at_ms in replica.engine.expires.items() if at_ms < until_ms]:
             raise Broken(f"shard {replica.shard.id}: {replica.node} still has keys that expired long ago: {left}")
 
     def settled(self) -> None:

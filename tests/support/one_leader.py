@@ -36,14 +36,14 @@ class Leader:
         self.open()
 
     def open(self) -> None:
-        self.cask = Bitcask(self.path, **LAYOUT, segment_bytes=1 << 20, cache_bytes=100_000)
-        self.machine = Machine(self.cask, clock_ms=self.unix_ms)
+        self.engine = Bitcask(self.path, **LAYOUT, segment_bytes=1 << 20, cache_bytes=100_000)
+        self.machine = Machine(self.engine, clock_ms=self.unix_ms)
 
     def unix_ms(self) -> int:
         return self.now_ms
 
     def restart(self) -> None:
-        self.cask.close()
+        self.engine.close()
         self.open()
 
     # -- as the leader
@@ -142,4 +142,4 @@ def damage(cask: Bitcask, value: bytes) -> None:
 def leading(path: Path, entries: list[bytes] | None = None) -> Iterator[Leader]:
     leader = Leader(path, entries)
     yield leader
-    leader.cask.close()
+    leader.engine.close()

@@ -27,15 +27,15 @@ def writing(db: Db) -> Iterator[None]:
         yield
     finally:
         changes = db.end()
-        db.append(db.cask.applied + 1, 1, db.now_ms, changes.batch.columns(), changes)
+        db.append(db.engine.applied + 1, 1, db.now_ms, changes.batch.columns(), changes)
 
 
 class OneShard:
     """A `Db` over a real Bitcask directory, with a clock that stands at `NOW_MS` until a test moves it."""
 
     def __init__(self, directory: Path) -> None:
-        self.cask = Bitcask(directory, **LAYOUT, segment_bytes=8 << 20, cache_bytes=100_000)
-        self.db = Db(self.cask)
+        self.engine = Bitcask(directory, **LAYOUT, segment_bytes=8 << 20, cache_bytes=100_000)
+        self.db = Db(self.engine)
         self.db.now_ms = NOW_MS
         self.context = Context(seed=1)
 

@@ -101,8 +101,8 @@ def write_backup(first: Address, output: BinaryIO, seen: Seen, warn: Callable[[s
             path = Path(directory, str(shard))
             with naming(tempfile.gettempdir()):
                 _fetch_from_leader(shard, leaders, path, seen)
-            with Bitcask(path, **LAYOUT) as cask:
-                count += _write_shard(Machine(cask), writer, seen, warn, has_libraries=shard == 0)
+            with Bitcask(path, **LAYOUT) as engine:
+                count += _write_shard(Machine(engine), writer, seen, warn, has_libraries=shard == 0)
     writer.close()
     return count
 
@@ -148,7 +148,7 @@ def _write_shard(
     assert dump is not None
     if has_libraries:
         writer.add_libraries(machine.scripts.libraries.dump())
-    total = len(machine.cask)
+    total = len(machine.engine)
     for number in range(DATABASES_MAX):
         db = machine.db.database(number)
         for name in sorted(db.keys, key=db.place_of):

@@ -24,8 +24,8 @@ MEMORY_BYTES: Final = 8 << 20
 class Applied:
     """Those of one `Bitcask`, expired ones included."""
 
-    def __init__(self, cask: Bitcask) -> None:
-        self.pages = Pages(cask, MEMORY_BYTES)
+    def __init__(self, engine: Bitcask) -> None:
+        self.pages = Pages(engine, MEMORY_BYTES)
         self.encodings = Encodings()  # the defaults, so that the order of items does not depend on a node's settings
 
     def find(self, key: bytes) -> Collection | None:

@@ -58,10 +58,10 @@ def _root_class(record_type: int) -> type[Page]:
 class Pages:
     """Those of one shard. `check` is called for each page that is visited (`respkv.keyspace.suspension`)."""
 
-    def __init__(self, cask: Bitcask, memory_bytes: int = MEMORY_BYTES, check: Check = lambda: None) -> None:
+    def __init__(self, engine: Bitcask, memory_bytes: int = MEMORY_BYTES, check: Check = lambda: None) -> None:
         self._memory_bytes = memory_bytes
         self.check = check
-        self._cask = cask
+        self._engine = engine
         self._newer: dict[bytes, Page] = {}  # small collections, and the roots of large ones
         self._older: dict[bytes, Page] = {}
         self._newer_bytes = self._older_bytes = 0  # with all pages below them
@@ -196,9 +196,9 @@ class Pages:
             InDoubt: it is open.
             Damaged: it cannot be read.
         """
-        cask = self._cask
-        bucket = cask.bucket_of(key)
-        place = cask.buckets[bucket].get(key)
+        engine = self._engine
+        bucket = engine.bucket_of(key)
+        place = engine.buckets[bucket].get(key)
         if place is None:
             return None
         if key in self._open:
@@ -208,7 +208,7 @@ class Pages:
             root = self._promoted(key)
         if root is not None and root.place == newest(place):
             return root
-        records = cask.versions(key, bucket)
+        records = engine.versions(key, bucket)
         if not records or records[0].type & ~PARTED not in _TYPES:
             return None
         record_type = records[0].type
@@ -272,10 +272,10 @@ class Pages:
             oldest.pack()
 
     def _load(self, key: bytes, order: int, *, is_node: bool) -> Page:
-        records = self._cask.versions(key, self._cask.bucket_of(key))
+        records = self._engine.versions(key, self._engine.bucket_of(key))
         if not records:
-            damaged = Damaged(self._cask.path, 0, "a part of a collection is not there")
-            self._cask.on_damage(damaged)
+            damaged = Damaged(self._engine.path, 0, "a part of a collection is not there")
+            self._engine.on_damage(damaged)
             raise damaged
         record_type = records[0].type
         kind: type[Page] = Node if is_node else _page_class(record_type, order)
@@ -306,7 +306,7 @@ class Pages:
     def outlast(self, key: bytes) -> None:
         """The run gives `key` another expiry: what is in memory of it stays right."""
         root = self._newer.get(key)
-        if root is not None and root.place == newest(self._cask.buckets[self._cask.bucket_of(key)].get(key, 0)):
+        if root is not None and root.place == newest(self._engine.buckets[self._engine.bucket_of(key)].get(key, 0)):
             self._outlasting[key] = root
 
     def renamed(self, root: Page, key: bytes) -> Page:
@@ -347,7 +347,7 @@ class Pages:
 
     def settle(self) -> None:
         """The run's entry is applied."""
-        buckets, bucket_of = self._cask.buckets, self._cask.bucket_of
+        buckets, bucket_of = self._engine.buckets, self._engine.bucket_of
         for key, root in (*self._open.items(), *self._outlasting.items()):
             root.place = newest(buckets[bucket_of(key)][key])
         self.new_names.update(self._names)

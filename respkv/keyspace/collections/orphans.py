@@ -35,8 +35,8 @@ class Orphans:
     `new_names` gets those of the collections that become large from now on.
     """
 
-    def __init__(self, cask: Bitcask, new_names: set[bytes]) -> None:
-        self._cask = cask
+    def __init__(self, engine: Bitcask, new_names: set[bytes]) -> None:
+        self._engine = engine
         self._new_names = new_names
         self._seen: dict[bytes, _Seen] = {}  # by the names of collections
         self._has_names = False
@@ -44,7 +44,7 @@ class Orphans:
 
     def find(self) -> Iterator[list[bytes]]:
         """Their keys, some at a time or none. Each step takes about a millisecond at the most. Raises `Damaged`."""
-        applied = self._cask.applied
+        applied = self._engine.applied
         if applied == self._none_at:
             return
         if not self._has_names:
@@ -57,7 +57,7 @@ class Orphans:
         gone: list[bytes] = []
         reads = 0
         for count, (name, before) in enumerate(list(self._seen.items()), 1):
-            place = self._cask.buckets[PARTS_BUCKET].get(name)
+            place = self._engine.buckets[PARTS_BUCKET].get(name)
             if place is None:  # no part of it is left
                 del self._seen[name]
                 continue
@@ -78,26 +78,26 @@ class Orphans:
     def _owner(self, name: bytes, place: int, seen: _Seen) -> _Seen | None:
         """What is to be known of the collection with this name, which is there; None if the collection is gone. `seen`:
         what was known."""
-        cask = self._cask
+        engine = self._engine
         if seen[0] != place:
-            record = cask.get(name, PARTS_BUCKET)
+            record = engine.get(name, PARTS_BUCKET)
             assert record is not None
             seen = (place, record.value, -1)
         _, key, root_at = seen
-        bucket = cask.bucket_of(key)
-        place_of_root = cask.buckets[bucket].get(key)
+        bucket = engine.bucket_of(key)
+        place_of_root = engine.buckets[bucket].get(key)
         if place_of_root is None:
             return None
         base_at = links(place_of_root)[-1]
         if base_at == root_at:
             return seen
-        base = cask.base(key, bucket)
+        base = engine.base(key, bucket)
         if base is None or not base.type & PARTED or decode(base.value)[0] != part_of(name)[0]:
             return None
         return place, key, base_at
 
     def _all_parts(self) -> Iterator[list[bytes]]:
-        parts = list(self._cask.buckets[PARTS_BUCKET])
+        parts = list(self._engine.buckets[PARTS_BUCKET])
         for start in range(0, len(parts), _LOOKS):
             yield parts[start : start + _LOOKS]
 

@@ -69,5 +69,5 @@ def ring(db: Db, key: bytes, fields_max: int) -> int:
 
 def stop(db: Db, key: bytes) -> None:
     """What `key` had is gone."""
-    if db.cask.buckets[TIMERS_BUCKET]:
+    if db.engine.buckets[TIMERS_BUCKET]:
         db.written.delete(timer_key(key), TIMERS_BUCKET)

@@ -192,7 +192,7 @@ def bgsave(call: Call) -> Reply:
 )
 def bgrewriteaof(call: Call) -> Reply:
     for replica in call.server.replicas:
-        replica.machine.cask.reclaim(wholly=True)
+        replica.machine.engine.reclaim(wholly=True)
     return Simple(b"Background append only file rewriting started")
 
 

@@ -83,7 +83,7 @@ def _take_snapshot(call: Call, replica: Replica) -> Reply:
     if client in snapshots:
         snapshots.pop(client).close()
     try:
-        snapshots[client] = replica.cask.snapshot()
+        snapshots[client] = replica.engine.snapshot()
     except OSError as error:
         return errors.generic(f"the files cannot be opened: {error.strerror}")
     return [[file.name.encode(), file.length] for file in snapshots[client].files]

@@ -269,12 +269,12 @@ def _places(call: Call, keys: list[bytes]) -> list[tuple[bytes, Machine]]:
 
 def _object(call: Call) -> Reply:
     ((key, machine),) = _places(call, call.args[2:])
-    if key not in machine.cask:
+    if key not in machine.engine:
         raise errors.no_such_key()
     db, idle_s, now_ms = machine.db, machine.db.idle_ms(key) // 1000, machine.db.now_ms
     db.now_ms = 0  # what has expired is described, too, as long as it is there
     try:
-        return _describe(db, key, Applied(machine.cask).find(key), idle_s)
+        return _describe(db, key, Applied(machine.engine).find(key), idle_s)
     finally:
         db.now_ms = now_ms
 

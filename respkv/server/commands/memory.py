@@ -7,7 +7,6 @@ library's, which tells no more than the system does.
 
 from __future__ import annotations
 
-from sys import getsizeof
 from typing import TYPE_CHECKING, Final
 
 from respkv.commands.core.table import command
@@ -41,9 +40,9 @@ _NO_ISSUE: Final = b"No problems with memory are found.\n"
 )
 def memory_stats(call: Call) -> Reply:
     server, memory = call.server, process_memory()
-    used, keys = memory.used, sum(len(replica.cask) for replica in server.replicas)
-    main = sum(sum(map(getsizeof, replica.cask.buckets)) for replica in server.replicas)
-    expires = sum(getsizeof(replica.cask.expires) for replica in server.replicas)
+    used, keys = memory.used, sum(len(replica.engine) for replica in server.replicas)
+    main = sum(replica.engine.index_bytes() for replica in server.replicas)
+    expires = sum(replica.engine.expiry_index_bytes for replica in server.replicas)
     clients = sum(each.total for each in buffers(server, server.clients.values()))
     links = sum(link.waiting_bytes for link in server.peers.links.values())
     overhead = server.startup_bytes + main + expires + clients + links
@@ -87,11 +86,11 @@ def _databases(server: Server) -> dict[bytes, Reply]:
     for number in range(DATABASES_MAX):
         main = expires = keys = 0
         for replica in server.replicas:
-            buckets, cask = buckets_of(number), replica.cask
-            keys += cask.key_count(buckets)
-            main += sum(map(getsizeof, cask.buckets[buckets.start : buckets.stop]))
+            buckets, engine = buckets_of(number), replica.engine
+            keys += engine.key_count(buckets)
+            main += engine.index_bytes(buckets)
             expiring, _ = replica.machine.db.database(number).keys.expiry_figures()
-            expires += getsizeof(cask.expires) * expiring // max(1, len(cask.expires))
+            expires += engine.expiry_index_bytes * expiring // max(1, engine.expiring_count)
         if keys:
             found[b"db.%d" % number] = {
                 b"overhead.hashtable.main": main,

@@ -69,15 +69,15 @@ class Headroom:
             self._knows_room = False
             return
         self._knows_room = True
-        casks = [proposer.machine.cask for proposer in self._proposers if proposer.machine is not None]
-        for cask in casks:
-            cask.reserve_bytes = config.disk_headroom_bytes // LAST_PART
+        engines = [proposer.machine.engine for proposer in self._proposers if proposer.machine is not None]
+        for engine in engines:
+            engine.reserve_bytes = config.disk_headroom_bytes // LAST_PART
         refusal = refusal_at(free, config.disk_headroom_bytes)
         if self._refuses is not (refusal is not None):
             self._refuses = refusal is not None
             log.warning("disk_nearly_full" if refusal else "disk_has_room_again", free_bytes=free)
         for proposer in self._proposers:
             proposer.refuse("disk", refusal)
-        if refusal is not None and casks and not any(cask.reclaiming for cask in casks):
+        if refusal is not None and engines and not any(engine.reclaiming for engine in engines):
             self._reclaimed += 1
-            casks[self._reclaimed % len(casks)].reclaim()
+            engines[self._reclaimed % len(engines)].reclaim()

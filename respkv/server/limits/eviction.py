@@ -182,7 +182,7 @@ class Evictor:
         shard, db = replica.shard.id, replica.machine.db
         if shard in self._evicting or replica.cleanup.is_removing or replica.proposer.group is None:
             return True
-        each = max(KEY_BYTES, held_bytes // max(1, len(db.cask)))
+        each = max(KEY_BYTES, held_bytes // max(1, len(db.engine)))
         keys = victims(db, self._policy, min(VICTIMS_MAX, -(-excess // each)), self._samples, self._rng)
         keys = enough(db, keys, excess)
         if keys:

@@ -54,7 +54,7 @@ class Places:
                 replica.proposer.refuse("files", _FULL if full else None)
 
     def _count(self) -> int:
-        return sum(len(replica.cask.files) for replica in self._replicas)
+        return sum(replica.engine.file_count for replica in self._replicas)
 
     def _note(self, config: Config) -> None:
         if config.maxclients != self._given:

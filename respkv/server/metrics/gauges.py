@@ -50,8 +50,8 @@ _SHARD: tuple[tuple[str, str, Callable[[Replica], int]], ...] = (
         "On a leader: entries the slowest follower lacks.",
         lambda replica: max(replica.group.lag().values(), default=0),
     ),
-    ("shard_keys", "Keys, expired ones that are not removed yet included.", lambda replica: len(replica.cask)),
-    ("shard_bytes", "Size of the data files.", lambda replica: replica.cask.file_bytes),
+    ("shard_keys", "Keys, expired ones that are not removed yet included.", lambda replica: len(replica.engine)),
+    ("shard_bytes", "Size of the data files.", lambda replica: replica.engine.file_bytes),
     ("shard_pending_bytes", "Writes of clients without an outcome.", lambda replica: replica.proposer.pending_bytes),
 )
 

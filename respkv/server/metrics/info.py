@@ -193,7 +193,7 @@ def persistence(server: Server) -> Fields:
         "rdb_last_load_keys_expired": 0,
         "rdb_last_load_keys_loaded": 0,
         "aof_enabled": 1,
-        "aof_rewrite_in_progress": int(any(replica.machine.cask.reclaiming for replica in server.replicas)),
+        "aof_rewrite_in_progress": int(any(replica.machine.engine.reclaiming for replica in server.replicas)),
         "aof_rewrite_scheduled": 0,
         "aof_last_rewrite_time_sec": -1,
         "aof_current_rewrite_time_sec": -1,
@@ -276,7 +276,7 @@ def _stale_percent(server: Server) -> float:
     stale = expiring = 0
     for replica in server.replicas:
         stale += len(list(replica.machine.db.deadlines.due_keys(replica.machine.time.now_ms())))
-        expiring += len(replica.cask.expires)
+        expiring += replica.engine.expiring_count
     return 100 * stale / max(1, expiring)
 
 

@@ -35,7 +35,7 @@ def raft(server: Server) -> Fields:
 
 
 def _replica_fields(replica: Replica) -> Fields:
-    group, cask = replica.group, replica.cask
+    group, engine = replica.group, replica.engine
     fields = {
         "role": "leader" if group.leader else "follower" if group.votes else "learner",
         "term": group.term,
@@ -44,12 +44,12 @@ def _replica_fields(replica: Replica) -> Fields:
         "applied": group.applied,
         "last": group.log.last_index,
         "durable": group.log.durable,
-        "synced": cask.synced,
+        "synced": engine.synced,
         "log_entries": len(group.log) - 1,
         "log_bytes": group.log.bytes,
-        "keys": len(cask),
-        "bytes": cask.file_bytes,
-        "live_bytes": cask.live_bytes,
+        "keys": len(engine),
+        "bytes": engine.file_bytes,
+        "live_bytes": engine.live_bytes,
         "pending_bytes": replica.proposer.pending_bytes,
         "standing": group.log.standing.name.lower(),
         "repairs": replica.repairs,

@@ -30,7 +30,7 @@ from respkv.shard.protocol.messages import APPLIED, FAILED, READ, REFUSED, requi
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.scripts import runs_scripts
-from respkv.storage.bitcask.reading import LongRead
+from respkv.storage.engine import LongRead
 from respkv.storage.errors import Damaged
 
 log = structlog.get_logger()

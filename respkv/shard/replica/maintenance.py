@@ -28,14 +28,14 @@ KEEP_TIMES_MAX = 8  # times `journal-keep-bytes`: how far log and journal may gr
 
 
 class Upkeep:
-    """Of the log `cask`, and of `group`'s part of the journal.
+    """Of the log `engine`, and of `group`'s part of the journal.
 
     `damaged` is called with a record that is not intact, `fatal` with any other error: the disk cannot be trusted then.
     """
 
     def __init__(
         self,
-        cask: Bitcask,
+        engine: Bitcask,
         group: Group,
         config: Config,
         journal: Journal,
@@ -48,7 +48,7 @@ class Upkeep:
     ) -> None:
         self.files = threading.Lock()
         self.verify_wanted = False
-        self.cask = cask
+        self.engine = engine
         self.group = group
         self.round: asyncio.Task[None] | None = None
         self._config = config
@@ -59,7 +59,7 @@ class Upkeep:
         self._fatal = fatal
         self._trimmable = trimmable
         self._synced_at = now()
-        self._synced_bytes = self._seen_bytes = cask.written_bytes
+        self._synced_bytes = self._seen_bytes = engine.written_bytes
         self._verified_at = float("-inf")
 
     @property
@@ -67,10 +67,10 @@ class Upkeep:
         """Whether all files were found intact a moment ago."""
         return self._now() - self._verified_at < VERIFIED_FOR_S
 
-    def use(self, cask: Bitcask) -> None:
+    def use(self, engine: Bitcask) -> None:
         """Goes on with another log, after `stop`."""
-        self.cask = cask
-        self._synced_bytes = self._seen_bytes = cask.written_bytes
+        self.engine = engine
+        self._synced_bytes = self._seen_bytes = engine.written_bytes
         self._verified_at = float("-inf")
 
     def start(self) -> None:
@@ -84,68 +84,68 @@ class Upkeep:
             self.round = None
 
     async def _keep_up(self) -> None:
-        cask = self.cask
-        cask.is_busy = (cask.written_bytes - self._seen_bytes) * BUSY_ROUNDS >= cask.segment_bytes
-        self._seen_bytes = cask.written_bytes
+        engine = self.engine
+        engine.is_busy = (engine.written_bytes - self._seen_bytes) * BUSY_ROUNDS >= engine.segment_bytes
+        self._seen_bytes = engine.written_bytes
         try:
             if self._should_sync():
-                await self._sync(cask)
+                await self._sync(engine)
             self._trim()
             if self.verify_wanted:
-                await self._verify(cask)
-            for task in cask.maintain():
+                await self._verify(engine)
+            for task in engine.maintain():
                 if self.verify_wanted:
                     break  # the next round goes on with it
-                await self._step(cask, task)
+                await self._step(engine, task)
         except Damaged as damage:
-            if cask is self.cask:
+            if engine is self.engine:
                 self._damaged(damage)
         except Exception as error:  # noqa: BLE001 - whatever it is, the disk cannot be trusted
-            if cask is self.cask:
+            if engine is self.engine:
                 self._fatal(error)
 
     @property
     def _has_much_to_sync(self) -> bool:
-        return self.cask.written_bytes - self._synced_bytes >= SYNC_EVERY_BYTES
+        return self.engine.written_bytes - self._synced_bytes >= SYNC_EVERY_BYTES
 
     def _should_sync(self) -> bool:
-        if self.cask.synced >= self.cask.applied:
+        if self.engine.synced >= self.engine.applied:
             return False
         shard_log = self.group.log
         due = self._has_much_to_sync or self._now() - self._synced_at >= SYNC_EVERY_S
         return due or shard_log.bytes > self._keep_bytes // 2 or self.group.shard in self._journal.pinned()
 
-    async def _sync(self, cask: Bitcask) -> None:
-        point, written_bytes = cask.sync_point(), cask.written_bytes
-        await self._run_job(cask, point.run)
-        if cask is self.cask:
-            cask.synced_to(point)
+    async def _sync(self, engine: Bitcask) -> None:
+        point, written_bytes = engine.sync_point(), engine.written_bytes
+        await self._run_job(engine, point.run)
+        if engine is self.engine:
+            engine.synced_to(point)
             self._synced_at, self._synced_bytes = self._now(), written_bytes
 
-    async def _verify(self, cask: Bitcask) -> None:
+    async def _verify(self, engine: Bitcask) -> None:
         try:
-            for task in cask.verify():
-                await self._step(cask, task)
+            for task in engine.verify():
+                await self._step(engine, task)
         finally:
             self.verify_wanted = False
         self._verified_at = self._now()
 
-    async def _step(self, cask: Bitcask, task: Callable[[], None] | None) -> None:
+    async def _step(self, engine: Bitcask, task: Callable[[], None] | None) -> None:
         """Runs a task of background work (None: a pause), and syncs if much was written meanwhile."""
         if task is None:
             await self._worker.pause()
         else:
-            await self._run_job(cask, task)
+            await self._run_job(engine, task)
         if self._has_much_to_sync:
-            await self._sync(cask)
+            await self._sync(engine)
             self._trim()
 
-    async def _run_job(self, cask: Bitcask, job: Callable[[], None]) -> None:
+    async def _run_job(self, engine: Bitcask, job: Callable[[], None]) -> None:
         """Runs `job` in the worker thread, unless the log is closed by then."""
 
         def guarded() -> None:
             with self.files:
-                if not cask.closed:
+                if not engine.closed:
                     job()
 
         await self._worker.run(guarded)
@@ -157,7 +157,7 @@ class Upkeep:
     def _trim(self) -> None:
         """Trims the journal behind what is synced, but for a tail that followers may need."""
         shard_log = self.group.log
-        synced = min(self.cask.synced, self.group.applied)
+        synced = min(self.engine.synced, self.group.applied)
         index = max(self._tail(self._trimmable(synced), 1), self._tail(synced, KEEP_TIMES_MAX))
         if index > shard_log.base_index:
             shard_log.trim(index)

@@ -84,8 +84,8 @@ class Replica:
         self._hand_over_at = now()
         self._system_listeners: dict[bytes, Callable[[SystemRecord], None]] = {}
         shard_log = journal.logs[shard.id]
-        self.cask = self._open()
-        machine = Machine(self.cask, unix_ms)
+        self.engine = self._open()
+        machine = Machine(self.engine, unix_ms)
         others = [name for name in shard.replicas if name != node]
         timing = Timing(config.election_timeout_ms / 1000, config.heartbeat_ms / 1000)
         self.group = Group(
@@ -93,7 +93,7 @@ class Replica:
             node,
             others,
             shard_log,
-            self.cask.applied,
+            self.engine.applied,
             apply=self._apply,
             apply_long=self._apply_long,
             send=self._send_raft,
@@ -105,7 +105,7 @@ class Replica:
         )
         self.snapshots = Snapshots(self.group, send=send, now=now)
         self.upkeep = Upkeep(
-            self.cask,
+            self.engine,
             self.group,
             config,
             journal,
@@ -163,11 +163,11 @@ class Replica:
         """The log in the replica's directory; an empty one if that is damaged or missing."""
         there = self.path.exists()
         try:
-            cask = self._open_cask()
-            reason = self._reconcile(cask)
+            engine = self._open_engine()
+            reason = self._reconcile(engine)
             if reason is None:
-                return cask
-            cask.close()
+                return engine
+            engine.close()
             damage = Damaged(self.path, 0, reason if there else "it is missing")
             if self._alone:
                 raise StartError(str(damage))
@@ -183,10 +183,10 @@ class Replica:
         self._journal.flush_and_wait()  # before the damaged files, which are the only sign of it, go
         if there:
             put_aside(self.path, self._config.disk_headroom_bytes, self._disk)
-        return self._open_cask()
+        return self._open_engine()
 
-    def _open_cask(self) -> Bitcask:
-        cask = Bitcask(
+    def _open_engine(self) -> Bitcask:
+        engine = Bitcask(
             self.path,
             **LAYOUT,
             segment_bytes=self._config.segment_bytes,
@@ -194,20 +194,22 @@ class Replica:
             merge_dead_ratio=self._config.merge_dead_ratio,
             cache_bytes=self._config.read_cache_bytes // max(1, len(self._journal.logs)),
         )
-        cask.on_damage = self._damaged
-        return cask
+        engine.on_damage = self._damaged
+        return engine
 
-    def _reconcile(self, cask: Bitcask) -> str | None:
+    def _reconcile(self, engine: Bitcask) -> str | None:
         """Makes journal and Bitcask log meet. Returns the reason if entries between them are missing."""
         shard_log = self._journal.logs[self.shard.id]
-        term = shard_log.term_at(cask.applied)
-        if cask.applied > shard_log.last_index or (term is not None and cask.applied > 1 and term != cask.applied_term):
+        term = shard_log.term_at(engine.applied)
+        if engine.applied > shard_log.last_index or (
+            term is not None and engine.applied > 1 and term != engine.applied_term
+        ):
             # What is applied is committed: the journal lost it in a power cut, or a snapshot has brought it.
-            log.warning("journal_behind_data", shard=self.shard.id, journal=shard_log.last_index, data=cask.applied)
-            shard_log.reset(cask.applied, cask.applied_term)
-        elif max(1, cask.applied) < shard_log.base_index:
+            log.warning("journal_behind_data", shard=self.shard.id, journal=shard_log.last_index, data=engine.applied)
+            shard_log.reset(engine.applied, engine.applied_term)
+        elif max(1, engine.applied) < shard_log.base_index:
             return (
-                f"it holds entries up to {cask.applied}, the journal begins behind {shard_log.base_index}: "
+                f"it holds entries up to {engine.applied}, the journal begins behind {shard_log.base_index}: "
                 "the data are older than the journal"
             )
         return None
@@ -352,7 +354,7 @@ class Replica:
             self.group.start_over()
             self.membership.lost()
             put_aside(self.path, self._config.disk_headroom_bytes, self._disk)
-            self._use(self._open_cask())
+            self._use(self._open_engine())
         except Exception as error:  # noqa: BLE001 - the node must not go on with half a state
             self._fatal(error)
             return
@@ -367,19 +369,19 @@ class Replica:
         self.upkeep.stop()
         self.snapshots.stop()
         self.receiver.drop()
-        self._close_cask(worthless=worthless)
+        self._close_engine(worthless=worthless)
 
-    def _close_cask(self, *, worthless: bool = False) -> None:
+    def _close_engine(self, *, worthless: bool = False) -> None:
         self.leading.abandon_run()
         self.proposer.applying.let_go()  # no descriptor may be closed while it is written to
         with self.upkeep.files:
-            self.cask.failed = self.cask.failed or worthless
-            self.cask.close()
+            self.engine.failed = self.engine.failed or worthless
+            self.engine.close()
 
-    def _use(self, cask: Bitcask) -> None:
-        self.cask = cask
-        self.upkeep.use(cask)
-        machine = Machine(cask, self._unix_ms)
+    def _use(self, engine: Bitcask) -> None:
+        self.engine = engine
+        self.upkeep.use(engine)
+        machine = Machine(engine, self._unix_ms)
         machine.take_over(self.machine)
         self.proposer.use(machine)
         self.proposer.installed()
@@ -393,7 +395,7 @@ class Replica:
         if not wanted:
             return
         if self._may_be_copied():
-            self.snapshots.begin(wanted, self.cask)
+            self.snapshots.begin(wanted, self.engine)
         else:
             self.upkeep.verify_wanted = True
 
@@ -409,13 +411,13 @@ class Replica:
             refuse_newer(self._incoming_path)
             self.cleanup.stop()
             self.upkeep.stop()
-            self._close_cask()
+            self._close_engine()
             Bitcask.install(self.path, self._incoming_path, self._disk)
-            cask = self._open_cask()
-            if (cask.applied, cask.applied_term) != (index, term):
-                cask.close()
-                raise Damaged(self.path, 0, f"a snapshot up to {index} reaches {cask.applied}")
-            self._use(cask)
+            engine = self._open_engine()
+            if (engine.applied, engine.applied_term) != (index, term):
+                engine.close()
+                raise Damaged(self.path, 0, f"a snapshot up to {index} reaches {engine.applied}")
+            self._use(engine)
             self.group.installed(index, term)
         except Damaged as damaged:
             self._tell_damage(damaged)

@@ -67,12 +67,12 @@ class Snapshots:
         catching_up = [max(start, matched(peer)) for peer, (start, end) in self._delivered.items() if now < end]
         return min([index, *under_way, *catching_up])
 
-    def begin(self, peers: Iterable[str], cask: Bitcask) -> None:
-        """Starts a transfer of `cask` to each of `peers`, as far as there are descriptors."""
+    def begin(self, peers: Iterable[str], engine: Bitcask) -> None:
+        """Starts a transfer of `engine` to each of `peers`, as far as there are descriptors."""
         group = self._group
         for peer in peers:
             try:
-                source = cask.snapshot()
+                source = engine.snapshot()
             except OSError as error:
                 log.warning("snapshot_not_begun", shard=group.shard, peer=peer, reason=str(error))
                 return

@@ -17,19 +17,19 @@ from collections.abc import Callable
 from typing import Final
 
 from respkv.raft.clock import Clock
-from respkv.storage import Bitcask
+from respkv.storage.engine import Engine
 
 BEND: Final = 0.01
 
 
 class ShardTime:
-    """For the shard in `cask`. `unix_ms` is the time of day in milliseconds."""
+    """For the shard in `engine`. `unix_ms` is the time of day in milliseconds."""
 
-    def __init__(self, cask: Bitcask, unix_ms: Callable[[], int]) -> None:
-        self._cask = cask
+    def __init__(self, engine: Engine, unix_ms: Callable[[], int]) -> None:
+        self._engine = engine
         self._unix_ms = unix_ms
         self._looked_at = Clock.now()
-        self._logged_ms = float(cask.clock_ms)  # the log's time at the last look
+        self._logged_ms = float(engine.clock_ms)  # the log's time at the last look
         self._is_ahead = False
 
     def take_over(self, earlier: ShardTime) -> None:
@@ -38,7 +38,7 @@ class ShardTime:
         self._logged_ms = max(self._logged_ms, earlier._logged_ms)
 
     def now_ms(self) -> int:
-        now_ms, logged_ms = self._unix_ms(), self._cask.clock_ms
+        now_ms, logged_ms = self._unix_ms(), self._engine.clock_ms
         if self._is_ahead:
             now_ms = max(now_ms, self._passed_ms(Clock.now()))
         return max(logged_ms, now_ms)
@@ -49,7 +49,7 @@ class ShardTime:
 
     def look(self) -> None:
         """Compares log and time of day; to be called every few tens of milliseconds."""
-        now, logged_ms = Clock.now(), self._cask.clock_ms
+        now, logged_ms = Clock.now(), self._engine.clock_ms
         self._logged_ms = max(self._logged_ms + (now - self._looked_at) * 1000 * self._pace, logged_ms)
         self._looked_at = now
         self._is_ahead = self._logged_ms >= self._unix_ms() + 2  # a difference that rounding does not make

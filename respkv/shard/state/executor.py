@@ -271,7 +271,7 @@ class Executor:
         return reply
 
     def _run_in_script(self, args: list[bytes], db: Db) -> Reply:
-        if db.batch is None and db.cask.expires:
+        if db.batch is None and db.engine.expiring_count:
             self._machine.require_certainty([db.stored(key) for key in keys_of(args)])
         reply = self.run_bounded(args, db)
         if args[0] in _FLUSHES and isinstance(result := self._counts, Result) and not isinstance(reply, RespError):

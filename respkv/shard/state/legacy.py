@@ -54,7 +54,7 @@ def is_old(content: bytes | memoryview) -> bool:
 def apply(machine: Machine, index: int, term: int, content: bytes | memoryview) -> None:
     """Runs the commands of an entry, and appends what they write. Raises `Damaged`."""
     entry = decode(content)
-    now_ms = max(machine.cask.clock_ms, entry.now_ms)
+    now_ms = max(machine.engine.clock_ms, entry.now_ms)
     result = _run(machine, now_ms, entry)
     machine.apply(index, term, now_ms, result.changes.batch.columns(), result)
 
@@ -62,7 +62,7 @@ def apply(machine: Machine, index: int, term: int, content: bytes | memoryview) 
 def apply_in_slices(machine: Machine, index: int, term: int, head: bytes, body: Sequence[memoryview]) -> Slices:
     """The same for a long entry, in slices as `Machine.apply_in_slices`."""
     entry = decode(head)
-    now_ms = max(machine.cask.clock_ms, entry.now_ms)
+    now_ms = max(machine.engine.clock_ms, entry.now_ms)
     result = _run(machine, now_ms, entry, body)
     columns, records = result.changes.batch.in_parts()
     yield from machine.apply_in_slices(index, term, now_ms, columns, records, result)

@@ -30,9 +30,8 @@ from respkv.shard.state.clock import ShardTime
 from respkv.shard.state.executor import Executor, Result
 from respkv.shard.state.wait_queues import Lines
 from respkv.shard.state.watches import Watches
-from respkv.storage import Bitcask
 from respkv.storage.batch import CLEAR_FIELD, Columns
-from respkv.storage.bitcask.reading import LongRead
+from respkv.storage.engine import Engine, LongRead
 from respkv.storage.record import LongRecord
 
 _NEVER: Final = float("inf")
@@ -43,24 +42,24 @@ class Machine:
 
     can_run, can_read = staticmethod(operations.can_run), staticmethod(operations.can_read)
 
-    def __init__(self, cask: Bitcask, clock_ms: Callable[[], int] = wall_ms, db: Db | None = None) -> None:
-        self.cask = cask
-        self.db = db or Db(cask)
+    def __init__(self, engine: Engine, clock_ms: Callable[[], int] = wall_ms, db: Db | None = None) -> None:
+        self.engine = engine
+        self.db = db or Db(engine)
         self.suspender = self.db.suspender
         self.suspender.now = Clock.now
-        self.get_plain = cask.get_plain
-        self.is_short = cask.is_short
-        self.cache = cask.cache
+        self.get_plain = engine.get_plain
+        self.is_short = engine.is_short
+        self.cache = engine.cache
         self.hits = self.misses = 0
         """Keys that commands looked for in order to read them."""
         self.slow_s = _NEVER
         self.on_system: Callable[[bytes, SystemRecord], None] = lambda _name, _record: None
         """Called with each system record that an entry changes."""
         self.watches = Watches()
-        self.lines = Lines(cask.applied)
+        self.lines = Lines(engine.applied)
         self._forget_names()
         self.db.awaited = self.lines.of_key
-        self.time = ShardTime(cask, clock_ms)
+        self.time = ShardTime(engine, clock_ms)
         self._clock_ms = clock_ms
         self._read_at = _NEVER  # `now` of the last `answer`
         self._executor = executor = Executor(self)
@@ -79,14 +78,14 @@ class Machine:
 
     def reader(self) -> Machine:
         """Another one on the same state, to read from it while a run of this one is suspended."""
-        reader = type(self)(self.cask, self._clock_ms, self.db.reader())
+        reader = type(self)(self.engine, self._clock_ms, self.db.reader())
         reader.take_over(self)
         reader.time, reader.watches, reader.lines, reader.orphans = self.time, self.watches, self.lines, self.orphans
         return reader
 
     @property
     def applied(self) -> int:
-        return self.cask.applied
+        return self.engine.applied
 
     def stamp_ms(self) -> int:
         """The time that the leader gives to the next entry."""
@@ -104,7 +103,7 @@ class Machine:
 
         `result`: this node has run its commands, as the leader of `term`.
         """
-        now_ms = max(self.cask.clock_ms, now_ms)
+        now_ms = max(self.engine.clock_ms, now_ms)
         self._announce(now_ms, columns, result)
         self.db.append(index, term, now_ms, columns, None if result is None else result.changes)
         self._applied(term, columns, result)
@@ -119,16 +118,16 @@ class Machine:
         result: Result | None = None,
     ) -> Slices:
         """The same for records in `body`: yields what is to be run, in any thread, before it is resumed."""
-        now_ms = max(self.cask.clock_ms, now_ms)
+        now_ms = max(self.engine.clock_ms, now_ms)
         self._announce(now_ms, columns, result)
-        yield from self.cask.append_in_slices(index, term, now_ms, columns, body)
+        yield from self.engine.append_in_slices(index, term, now_ms, columns, body)
         self.db.applied(columns, None if result is None else result.changes)
         self._applied(term, columns, result)
 
     def apply_nothing(self, index: int, term: int) -> None:
         """Applies a leader's first entry, which is empty."""
         self.db.forget_run()
-        self.cask.append(index, term, self.cask.clock_ms, Columns([], [], [], b""))
+        self.engine.append(index, term, self.engine.clock_ms, Columns([], [], [], b""))
 
     def let_go(self) -> None:
         """This node does not lead any more, or in another term: what it knew as the leader is void."""
@@ -141,7 +140,7 @@ class Machine:
     def _forget_names(self) -> None:
         """Others may have made large collections."""
         new_names = self.db.pages.new_names = set()
-        self.orphans = Orphans(self.cask, new_names)
+        self.orphans = Orphans(self.engine, new_names)
 
     def _announce(self, now_ms: int, columns: Columns, result: Result | None) -> None:
         """Tells the observer what is about to be applied."""
@@ -183,7 +182,7 @@ class Machine:
         """
         db = self.db
         db.now_ms = self.time.now_ms()
-        if not stale and self.cask.expires:
+        if not stale and self.engine.expiring_count:
             self.require_certainty(keys_of(args))
         observer = self.db.observer
         self.suspender.begin_read()
@@ -208,9 +207,9 @@ class Machine:
             InDoubt: as `read`.
             RespError: the command is refused.
         """
-        db, expires = self.db, self.cask.expires
+        db = self.db
         self._read_as_of(now)
-        if expires and not expires.keys().isdisjoint(keys):
+        if self.engine.any_expiring(keys):
             self.require_certainty(keys)
         assert spec.fn is not None
         self.suspender.begin_read()
@@ -271,7 +270,7 @@ class Machine:
         if len(args) != 2 or COMMANDS.get(args[0]) is not COMMANDS[b"GET"]:
             return None
         key = prefix_of(database) + args[1]
-        found = self.cask.read_long(key, self.cask.bucket_of(key), LONG_READ_BYTES)
+        found = self.engine.read_long(key, self.engine.bucket_of(key), LONG_READ_BYTES)
         if found is None:
             return None
         if found.type != STRING or 0 < found.expire_ms <= self.time.now_ms():

@@ -94,7 +94,7 @@ class Lines:
         _, node, number, arrived_ms, known, *command = args
         name, is_new = (node.decode(), int(number)), int(known) < 0
         if name in self._tickets:
-            return [WAITING, db.cask.applied, *self._tickets[name].command]
+            return [WAITING, db.engine.applied, *self._tickets[name].command]
         if not is_new:
             served = self._reply_to(name, int(known))
             if served is not None:
@@ -115,7 +115,7 @@ class Lines:
         ticket = Ticket(int(arrived_ms), name, command, _TYPES[resolve(words).group], keys, wait.needs_group)
         self._come(ticket)
         self._changes.append((ticket, True))
-        return [WAITING, db.cask.applied, *command]
+        return [WAITING, db.engine.applied, *command]
 
     def withdraw(self, args: list[bytes]) -> Reply:
         """The reply to `WITHDRAW_OP`."""

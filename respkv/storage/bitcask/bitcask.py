@@ -22,6 +22,7 @@ from __future__ import annotations
 import errno
 import math
 import os
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import count
@@ -167,6 +168,25 @@ class Bitcask(Reader):
                 len(self._keydir) if buckets is None else sum(map(len, self.buckets[buckets.start : buckets.stop]))
             )
         return counts[buckets]
+
+    @property
+    def expiring_count(self) -> int:
+        """The number of keys that have an expiry."""
+        return len(self.expires)
+
+    def any_expiring(self, keys: Iterable[bytes]) -> bool:
+        """Whether at least one of `keys` has an expiry."""
+        expires = self.expires
+        return not expires.keys().isdisjoint(keys) if expires else False
+
+    def index_bytes(self, buckets: range | None = None) -> int:
+        """The memory used by the keydir's hash tables, or by those of `buckets`, excluding the keys themselves."""
+        return sum(map(sys.getsizeof, self.buckets if buckets is None else self.buckets[buckets.start : buckets.stop]))
+
+    @property
+    def expiry_index_bytes(self) -> int:
+        """The memory used by the hash table of expiries."""
+        return sys.getsizeof(self.expires)
 
     # ------------------------------------------------------------------ writing
 
@@ -491,6 +511,11 @@ class Bitcask(Reader):
         See `snapshot.install`.
         """
         snapshot.install(Path(path), Path(incoming), disk or Disk())
+
+    @property
+    def file_count(self) -> int:
+        """The number of open data files."""
+        return len(self.files)
 
     @property
     def file_bytes(self) -> int:

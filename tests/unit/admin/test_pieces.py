@@ -23,7 +23,7 @@ WORDS = [b"%d " % number + Random(number).randbytes(100) for number in range(600
 def shard(tmp_path: Path) -> Iterator[OneShard]:
     shard = OneShard(tmp_path)
     yield shard
-    shard.cask.close()
+    shard.engine.close()
 
 
 def as_sent(command: Any) -> list[bytes]:

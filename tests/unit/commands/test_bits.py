@@ -31,7 +31,7 @@ INT_MIN = -(2**63)
 def shard(tmp_path: Path) -> Iterator[OneShard]:
     shard = OneShard(tmp_path)
     yield shard
-    shard.cask.close()
+    shard.engine.close()
 
 
 SCRIPTS: dict[str, list[tuple[Any, Any]]] = {
@@ -139,9 +139,9 @@ def test_strings_of_several_chunks(shard: OneShard) -> None:
 
 def test_bitfield_writes_the_fields_that_it_changes_and_not_what_lies_between(shard: OneShard) -> None:
     shard([b"SET", b"k", bytes(1 << 20)])
-    written_before = shard.cask.written_bytes
+    written_before = shard.engine.written_bytes
     assert shard("BITFIELD k SET u8 #0 1 GET u8 #500000 INCRBY u32 #262143 2") == [0, 0, 2]
-    assert shard.cask.written_bytes - written_before < 200
+    assert shard.engine.written_bytes - written_before < 200
     assert shard("GET k") == b"\x01" + bytes((1 << 20) - 2) + b"\x02"
 
 

@@ -47,14 +47,14 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ThreeShards]:
     three = ThreeShards(tmp_path_factory.mktemp("three"))
     yield three
     for shard in three.shards:
-        shard.cask.close()
+        shard.engine.close()
 
 
 @pytest.fixture(scope="module")
 def one(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OneShard]:
     one = OneShard(tmp_path_factory.mktemp("one"))
     yield one
-    one.cask.close()
+    one.engine.close()
 
 
 keys = st.integers(0, 12).map(lambda i: b"k%d" % i)

@@ -36,7 +36,7 @@ def shard(tmp_path: Path) -> Iterator[OneShard]:
     shard = OneShard(tmp_path)
     shard("HSET h a 1 b 2 c 3")
     yield shard
-    shard.cask.close()
+    shard.engine.close()
 
 
 SCRIPTS: dict[str, list[tuple[str, Any]]] = {
@@ -212,14 +212,14 @@ def test_fields_that_nobody_asks_for_are_removed_when_their_time_comes(leader: L
     assert len(leader.machine.due(100)) == 1
     expire(leader)
     assert leader.machine.read([b"DBSIZE"]) == 0
-    assert not leader.cask.buckets[TIMERS_BUCKET]
+    assert not leader.engine.buckets[TIMERS_BUCKET]
 
 
 def test_a_timer_goes_with_its_hash_and_is_no_key(leader: Leader) -> None:
     assert leader.machine.read([b"DBSIZE"]) == 2
-    assert len(leader.cask.buckets[TIMERS_BUCKET]) == 2
+    assert len(leader.engine.buckets[TIMERS_BUCKET]) == 2
     assert leader("DEL short", "SET h x") == [1, OK]
     leader.now_ms += 20
     expire(leader)
     assert leader.machine.read([b"GET", b"h"]) == b"x"
-    assert not leader.cask.buckets[TIMERS_BUCKET]
+    assert not leader.engine.buckets[TIMERS_BUCKET]

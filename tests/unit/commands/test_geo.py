@@ -33,7 +33,7 @@ def shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[OneShard]
     monkeypatch.setattr(pages, "PAGE_ITEMS_MAX", 16)
     shard = OneShard(tmp_path)
     yield shard
-    shard.cask.close()
+    shard.engine.close()
 
 
 SCRIPTS: dict[str, list[tuple[str, Any]]] = {

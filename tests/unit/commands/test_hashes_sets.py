@@ -31,7 +31,7 @@ INT_MAX = 2**63 - 1
 def shard(tmp_path: Path) -> Iterator[OneShard]:
     shard = OneShard(tmp_path)
     yield shard
-    shard.cask.close()
+    shard.engine.close()
 
 
 def sorted_set(*members: bytes) -> OrderedSet:

@@ -26,7 +26,7 @@ ABC = "PFADD k a b c"
 def shard(tmp_path: Path) -> Iterator[OneShard]:
     shard = OneShard(tmp_path)
     yield shard
-    shard.cask.close()
+    shard.engine.close()
 
 
 def ask(shard: OneShard, line: str | list[bytes]) -> Any:

@@ -28,7 +28,7 @@ INT_MAX = 2**63 - 1
 def shard(tmp_path: Path) -> Iterator[OneShard]:
     shard = OneShard(tmp_path)
     yield shard
-    shard.cask.close()
+    shard.engine.close()
 
 
 SCRIPTS: dict[str, list[tuple[str, Any]]] = {
@@ -135,7 +135,7 @@ def test_removal_of_expired_keys_spares_what_was_written_since(shard: OneShard) 
     shard("SET persistent 2")
     with shard.batch():
         assert expire_keys(shard.db, [b"gone", b"renewed", b"persistent", b"young", b"never"]) == 1
-    assert sorted(shard.cask) == [b"persistent", b"renewed", b"young"]
+    assert sorted(shard.engine) == [b"persistent", b"renewed", b"young"]
 
 
 def test_a_collection_keeps_its_items_whatever_its_expiry(shard: OneShard) -> None:

@@ -27,7 +27,7 @@ NOT_INTEGER = "ERR value is not an integer or out of range"
 def shard(tmp_path: Path) -> Iterator[OneShard]:
     shard = OneShard(tmp_path)
     yield shard
-    shard.cask.close()
+    shard.engine.close()
 
 
 SCRIPTS: dict[str, list[tuple[str, Any]]] = {

@@ -29,7 +29,7 @@ NUMBERS = "RPUSH l 10 9 1 -2.5 0x10 1e1"
 def shard(tmp_path: Path) -> Iterator[OneShard]:
     shard = OneShard(tmp_path)
     yield shard
-    shard.cask.close()
+    shard.engine.close()
 
 
 SCRIPTS: dict[str, list[tuple[str, Any]]] = {

@@ -36,7 +36,7 @@ THREE_READ = [
 def shard(tmp_path: Path) -> Iterator[OneShard]:
     shard = OneShard(tmp_path)
     yield shard
-    shard.cask.close()
+    shard.engine.close()
 
 
 SCRIPTS: dict[str, list[tuple[str, Any]]] = {

@@ -26,7 +26,7 @@ INT_MAX, INT_MIN = 2**63 - 1, -(2**63)
 def shard(tmp_path: Path) -> Iterator[OneShard]:
     shard = OneShard(tmp_path)
     yield shard
-    shard.cask.close()
+    shard.engine.close()
 
 
 def check(shard: OneShard, script: list[tuple[str, Any]]) -> None:

@@ -39,7 +39,7 @@ PAYLOAD = dump(STRING, b"value")
 def shard(tmp_path: Path) -> Iterator[OneShard]:
     shard = OneShard(tmp_path)
     yield shard
-    shard.cask.close()
+    shard.engine.close()
 
 
 def restore(key: str, ttl: str, *options: str, payload: bytes = PAYLOAD) -> list[bytes]:

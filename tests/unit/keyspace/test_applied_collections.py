@@ -16,4 +16,4 @@ from tests.support.one_leader import leading
 def test_slices_hold_every_item(tmp_path: Path, name: bytes, count: int) -> None:
     with leading(tmp_path) as leader:
         [added] = leader.apply(Ops([[name, b"key", *(b"%d" % number for number in range(count))]]))
-        assert sum(map(len, Applied(leader.cask).slices(b"key", 100))) == added
+        assert sum(map(len, Applied(leader.engine).slices(b"key", 100))) == added

@@ -27,7 +27,7 @@ T = TypeVar("T")
 def shard(tmp_path: Path) -> Iterator[OneShard]:
     shard = OneShard(tmp_path)
     yield shard
-    shard.cask.close()
+    shard.engine.close()
 
 
 def run(shard: OneShard) -> Digest:
@@ -67,8 +67,8 @@ def test_a_long_string_that_is_changed_again_and_again_is_read_once(
     shard: OneShard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shard("SETRANGE k 9000 x")
-    read, get = [], shard.cask.get
-    monkeypatch.setattr(shard.cask, "get", lambda *args: (read.append(args), get(*args))[1])
+    read, get = [], shard.engine.get
+    monkeypatch.setattr(shard.engine, "get", lambda *args: (read.append(args), get(*args))[1])
     assert [shard(f"SETBIT k {bit % 7} 1") for bit in range(20)] == [0] * 7 + [1] * 13
     assert len(read) == 1
 
@@ -104,19 +104,19 @@ def test_deleting_an_expired_key_removes_it_without_counting_it(shard: OneShard)
     shard("SET a 1 PX 10")
     shard.db.now_ms += 10
     assert shard("DEL a") == 0
-    assert len(shard.cask) == 0
+    assert len(shard.engine) == 0
 
 
 def test_expiry_survives_a_restart(tmp_path: Path) -> None:
     shard = OneShard(tmp_path)
     shard("SET a 1 PX 10")
     shard("SET b 1")
-    shard.cask.close()
+    shard.engine.close()
     again = OneShard(tmp_path)
     assert (again("PTTL a"), again("TTL b")) == (10, -1)
     again.db.now_ms += 10
     assert again.db.deadlines.due(again.db.now_ms, 5) == [b"a"]
-    again.cask.close()
+    again.engine.close()
 
 
 def test_after_a_flush_deadlines_start_anew(shard: OneShard) -> None:
@@ -163,12 +163,12 @@ def test_the_digest_tells_data_apart_not_layouts(shard: OneShard, tmp_path: Path
     other("DEL gone")
     mine, theirs = run(shard), run(other)
     assert (mine.value, mine.keys) == (theirs.value, 1000)
-    assert mine.first_applied == mine.last_applied == shard.cask.applied
+    assert mine.first_applied == mine.last_applied == shard.engine.applied
     for line in ("SET k1 2", "EXPIRE k2 100", "DEL k3", "SET k1 1"):
         before = run(shard).value
         shard(line)
         assert run(shard).value != before
-    other.cask.close()
+    other.engine.close()
 
 
 def test_the_digest_tells_collections_apart_not_how_they_are_cut(shard: OneShard, tmp_path: Path) -> None:
@@ -205,7 +205,7 @@ def test_the_digest_tells_collections_apart_not_how_they_are_cut(shard: OneShard
     with shard.batch():
         shard.db.changing(ListValue, b"2 2000").splice(1, 2, [b"2", b"1"])
     assert len(seen | {run(shard).value}) == 5
-    other.cask.close()
+    other.engine.close()
 
 
 def test_the_digest_leaves_expired_keys_out(shard: OneShard) -> None:
@@ -213,7 +213,7 @@ def test_the_digest_leaves_expired_keys_out(shard: OneShard) -> None:
     shard("SET a 1 PX 10")
     assert run(shard).value != empty
     shard.db.now_ms += 10
-    assert run(shard) == Digest(empty, 0, shard.cask.applied, shard.cask.applied)
+    assert run(shard) == Digest(empty, 0, shard.engine.applied, shard.engine.applied)
 
 
 def test_the_digest_comes_in_slices_and_notices_writes_in_between(shard: OneShard) -> None:

@@ -73,7 +73,7 @@ def test_a_record_is_in_no_count_list_or_digest(leader: Leader) -> None:
     change(leader, replaced(0, b"x"))
     assert leader.digest()[:2] == empty
     db = machine.db
-    assert (len(db.keys), len(machine.cask), list(db.keys), list(machine.cask)) == (0, 0, [], [])
+    assert (len(db.keys), len(machine.engine), list(db.keys), list(machine.engine)) == (0, 0, [], [])
     assert machine.read([b"RANDOMKEY"]) is None
     assert machine.read([b"DBSIZE"]) == 0
     assert machine.read([b"SCAN", b"0"]) == [b"0", []]
@@ -98,12 +98,12 @@ def test_it_survives_restarts_merges_and_copies(leader: Leader, tmp_path: Path) 
     for number in range(60):  # several files, nearly all of them dead
         leader(f"SET k{number % 3} {'v' * 100_000}")
     leader("FLUSHALL")
-    leader.cask.merge()
+    leader.engine.merge()
     assert leader.machine.db.system_record(NAME) == (1, b"x" * 1000)
-    leader.cask.flush()
+    leader.engine.flush()
     copy = tmp_path / "copy"
     copy.mkdir()
-    with leader.cask.snapshot() as snapshot:
+    with leader.engine.snapshot() as snapshot:
         for file in snapshot.files:
             source = Path(f"/proc/self/fd/{file.fd}")
             (copy / file.name).write_bytes(source.read_bytes()[: file.length])

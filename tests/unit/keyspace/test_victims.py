@@ -93,7 +93,7 @@ def test_few_keys_in_many_slots_are_found(tmp_path: Path, databases: tuple[int, 
             db.database(databases[number % len(databases)]).set_string(b"%d" % number, b"")
     for wanted in (1, 10, 299, 300, 5000):
         found = random_keys(db, wanted, RNG)
-        assert set(found) <= set(db.cask)
+        assert set(found) <= set(db.engine)
         assert len(found) >= min(wanted, 300)
         assert wanted < 10 or {client_key(key)[0] for key in found} == set(databases)
 
@@ -102,7 +102,7 @@ def test_memory_grows_and_shrinks_with_keys_their_names_and_their_expiries(db: D
     names = 10 * 2 + 90 * 3
     assert keys_bytes(db, RNG) == 100 * KEY_BYTES + names + 50 * EXPIRY_BYTES
     with writing(db):
-        for key in list(db.cask):
+        for key in list(db.engine):
             if key != b"k1":
                 db.delete(key)
     assert keys_bytes(db, RNG) == KEY_BYTES + 2 + EXPIRY_BYTES
@@ -113,15 +113,15 @@ def test_the_parts_of_a_large_collection_count_until_they_are_removed(db: Db) ->
     with writing(db):
         db.set_collection(HashValue, b"large", {b"%d" % number: b"" for number in range(300_000)})
         db.set_collection(HashValue, b"other", {b"%d" % number: b"" for number in range(3000)})
-    parts = len(db.cask.buckets[PARTS_BUCKET])
+    parts = len(db.engine.buckets[PARTS_BUCKET])
     assert keys_bytes(db, RNG) == before + 2 * (KEY_BYTES + 5) + parts * PART_BYTES
     with writing(db):
         assert evict_keys(db, [b"k1", b"large", b"none"]) == 2
-    assert len(db.cask.buckets[PARTS_BUCKET]) == parts
-    for found in Orphans(db.cask, set()).find():
+    assert len(db.engine.buckets[PARTS_BUCKET]) == parts
+    for found in Orphans(db.engine, set()).find():
         with writing(db):
             remove_orphans(db, found)
-    assert len(db.cask.buckets[PARTS_BUCKET]) < parts // 20
+    assert len(db.engine.buckets[PARTS_BUCKET]) < parts // 20
     assert len(list(db.collection(HashValue, b"other").fields())) == 3000  # type: ignore[union-attr]
 
 

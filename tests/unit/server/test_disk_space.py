@@ -80,9 +80,9 @@ COMMANDS_ON_A_LONG_VALUE = (
 def test_what_is_said_to_write_few_bytes_does_so_however_long_the_value_is(tmp_path: Path, line: str) -> None:
     shard = OneShard(tmp_path)
     shard([b"SET", b"k", bytes(1 << 20), b"EX", b"5"])
-    before = shard.cask.written_bytes
+    before = shard.engine.written_bytes
     shard(line)
-    written, name = shard.cask.written_bytes - before, line.partition(" ")[0]
+    written, name = shard.engine.written_bytes - before, line.partition(" ")[0]
     assert 50 < written < 150 if COMMANDS[name.encode()].growth is Growth.FEW_BYTES else written > 1 << 20
 
 
@@ -113,16 +113,16 @@ def collections(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OneShard]:
     for line in ("XGROUP CREATE x g 0", "XREADGROUP GROUP g a COUNT 1 STREAMS x >"):
         shard(line)
     yield shard
-    shard.cask.close()
+    shard.engine.close()
 
 
 @pytest.mark.parametrize("line", COMMANDS_ON_A_LARGE_COLLECTION)
 def test_what_takes_something_from_a_collection_writes_few_bytes_however_large_it_is(
     collections: OneShard, line: str
 ) -> None:
-    before = collections.cask.written_bytes
+    before = collections.engine.written_bytes
     assert not isinstance(collections(line), RespError)
-    assert collections.cask.written_bytes - before < 500
+    assert collections.engine.written_bytes - before < 500
 
 
 def test_every_command_that_adds_nothing_is_among_those() -> None:
@@ -161,7 +161,7 @@ def test_logs_reclaim_room_one_after_the_other_as_long_as_there_is_too_little(tm
     shards: Any = [Shard() for _ in range(4)]
     logs = [Log() for _ in range(3)]
     for shard, log in zip(shards, logs, strict=False):  # there is no replica of the last one here
-        shard.machine = SimpleNamespace(cask=log)
+        shard.machine = SimpleNamespace(engine=log)
     disk = Filling()
     disk.free = HEADROOM
     headroom = Headroom(Live(Config(dir=tmp_path, disk_headroom_bytes=HEADROOM)), disk, shards)

@@ -146,7 +146,7 @@ class Replica(Leader):
 
     def close(self) -> None:
         self.clocks.looks.remove(self.machine.tick)
-        self.cask.close()
+        self.engine.close()
 
     def ask(self, args: list[bytes]) -> Any:
         """As the leader does it."""

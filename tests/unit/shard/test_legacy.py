@@ -42,7 +42,7 @@ def fingerprints(replica: Leader, *keys: bytes) -> list[Watched]:
 
 
 def values(replica: Leader, *keys: bytes) -> list[bytes | None]:
-    replica.machine.db.now_ms = replica.cask.clock_ms
+    replica.machine.db.now_ms = replica.engine.clock_ms
     return [replica.machine.db.string(key) for key in keys]
 
 
@@ -55,8 +55,8 @@ def test_what_they_write_is_the_same_on_all_replicas_in_whole_records(replicas: 
     changed = b"abc" + VALUE[3:10] + bytes([VALUE[10] | 128]) + VALUE[11:]
     for replica in replicas:
         assert values(replica, b"k", b"a", b"long", b"soon") == [b"20", b"2", changed, None]
-        assert len(replica.cask) == 3
-        assert replica.cask.deltas_of(b"long") == []
+        assert len(replica.engine) == 3
+        assert replica.engine.deltas_of(b"long") == []
         replica.now_ms = T + 20
     assert replicas[0].digest() == replicas[1].digest()
     assert [replica.machine.db.patches for replica in replicas] == [True, True]

@@ -55,7 +55,7 @@ def test_keys_that_are_not_named_leave_no_doubt_and_a_stale_read_knows_none(lead
 def test_a_string_that_expires_is_there_until_then(leader: Leader) -> None:
     leader("SET k v PX 100")
     assert leader.read([b"GET", b"k"]) == b"v"
-    held = leader.cask.cache.at_hand(b"k")
+    held = leader.engine.cache.at_hand(b"k")
     assert held == (leader.now_ms + 100, b"v")
     assert leader.machine.live_value(held, 1.0) == b"v"
     leader.now_ms += 100

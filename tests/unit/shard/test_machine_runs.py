@@ -145,7 +145,7 @@ def test_damage_names_the_command_that_has_met_it_and_leaves_nothing(leader: Lea
     value = b"to be damaged" * 9
     leader.put(b"bad", value)
     leader.restart()  # nothing of it is in memory
-    damage(leader.cask, value)
+    damage(leader.engine, value)
     with pytest.raises(DamagedCommand, match="not intact") as spoiled:
         leader.run(ops("INCR n"), puts(b"plain", b"1"), ops("GET n", "APPEND bad x", "INCR n"))
     assert spoiled.value.position == 2

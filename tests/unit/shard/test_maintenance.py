@@ -69,9 +69,9 @@ def replica(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Replica
 def write(replica: Replica, frames: int) -> None:
     """Each time other keys."""
     for _ in range(frames):
-        keys = [b"%d:%04d" % (n, replica.cask.applied) for n in range(FRAME_RECORDS)]
+        keys = [b"%d:%04d" % (n, replica.engine.applied) for n in range(FRAME_RECORDS)]
         sizes, records = encode_puts(keys, [bytes(100)] * FRAME_RECORDS)
-        replica.cask.append_puts(replica.cask.applied + 1, 1, 0, [0] * FRAME_RECORDS, keys, sizes, records)
+        replica.engine.append_puts(replica.engine.applied + 1, 1, 0, [0] * FRAME_RECORDS, keys, sizes, records)
 
 
 def keep_up(replica: Replica) -> None:
@@ -79,7 +79,7 @@ def keep_up(replica: Replica) -> None:
 
 
 def test_a_round_syncs_when_much_was_written(replica: Replica) -> None:
-    cask = replica.cask
+    cask = replica.engine
     for _ in range(3):
         before = cask.synced
         write(replica, 3)
@@ -91,7 +91,7 @@ def test_a_round_syncs_when_much_was_written(replica: Replica) -> None:
 
 
 def test_what_is_written_during_long_background_work_is_synced_meanwhile(replica: Replica) -> None:
-    cask = replica.cask
+    cask = replica.engine
     unsynced: list[int] = []
 
     def meanwhile() -> None:
@@ -107,7 +107,7 @@ def test_what_is_written_during_long_background_work_is_synced_meanwhile(replica
 
 
 def test_files_stay_few_however_long_the_same_keys_are_written(replica: Replica) -> None:
-    cask, keys = replica.cask, [b"%d" % n for n in range(FRAME_RECORDS)]
+    cask, keys = replica.engine, [b"%d" % n for n in range(FRAME_RECORDS)]
     sizes, records = encode_puts(keys, [bytes(1000)] * FRAME_RECORDS)
     most = 0
     for _ in range(80):  # rounds
@@ -122,7 +122,7 @@ def test_files_stay_few_however_long_the_same_keys_are_written(replica: Replica)
 def test_a_file_is_left_alone_only_as_long_as_the_next_one_will_soon_be_full(replica: Replica) -> None:
     write(replica, (64 << 10) // FRAME_BYTES + 2)
     keep_up(replica)
-    file = replica.cask.files[0]
+    file = replica.engine.files[0]
     assert (file.sealed, file.hinted) == (True, False)
     keep_up(replica)
     assert file.hinted
@@ -133,8 +133,8 @@ def test_a_file_is_left_alone_only_as_long_as_the_next_one_will_soon_be_full(rep
 
 def write_entry(replica: Replica) -> None:
     """A frame that is an entry of the log, too; its first one is the base of the empty log."""
-    write(replica, 1 if replica.cask.applied else 2)
-    applied = replica.cask.applied
+    write(replica, 1 if replica.engine.applied else 2)
+    applied = replica.engine.applied
     replica.group.log.add(bytes(ENTRY_BYTES), applied, 1)
     replica.group.jump_to(applied)
 
@@ -144,7 +144,7 @@ def trimmed_to(replica: Replica, entries: int) -> int:
     for _ in range(entries):
         write_entry(replica)
         replica._journal.flush_and_wait()
-        replica.cask.flush()
+        replica.engine.flush()
         replica.upkeep._trim()
         replica._journal.flush_and_wait()
         replica._journal.release()
@@ -155,7 +155,7 @@ def trimmed_to(replica: Replica, entries: int) -> int:
 def held_from(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> int:
     """Entries behind this one are needed by a follower that gets a snapshot."""
     base = trimmed_to(replica, 2 * KEEP_ENTRIES)
-    assert base == replica.cask.applied - KEEP_ENTRIES
+    assert base == replica.engine.applied - KEEP_ENTRIES
     held = base + 5
     monkeypatch.setattr(replica.upkeep, "_trimmable", lambda index: min(index, held))
     return held
@@ -166,14 +166,14 @@ def test_the_log_is_not_trimmed_beyond_a_snapshot_under_way(
 ) -> None:
     assert trimmed_to(replica, 3 * KEEP_ENTRIES) == held_from
     monkeypatch.setattr(replica.upkeep, "_trimmable", lambda index: index)
-    assert trimmed_to(replica, 1) == replica.cask.applied - KEEP_ENTRIES
+    assert trimmed_to(replica, 1) == replica.engine.applied - KEEP_ENTRIES
 
 
 def test_a_snapshot_that_does_not_come_through_cannot_make_the_log_grow_without_end(
     replica: Replica, held_from: int
 ) -> None:
     base = trimmed_to(replica, 2 * maintenance.KEEP_TIMES_MAX * KEEP_ENTRIES)
-    assert base == replica.cask.applied - maintenance.KEEP_TIMES_MAX * KEEP_ENTRIES
+    assert base == replica.engine.applied - maintenance.KEEP_TIMES_MAX * KEEP_ENTRIES
     config = replica._config
     most = maintenance.KEEP_TIMES_MAX * config.journal_keep_bytes + 4 * config.journal_segment_bytes
     assert replica._journal.file_bytes <= most
@@ -183,7 +183,7 @@ def test_a_shard_that_holds_old_segments_for_a_snapshot_lets_them_go_when_others
     replica: Replica, held_from: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its own part is small."""
-    config, applied = replica._config, replica.cask.applied
+    config, applied = replica._config, replica.engine.applied
     size = 0
     monkeypatch.setattr(Journal, "file_bytes", property(lambda _: size))
     monkeypatch.setattr(replica._journal, "pinned", lambda: {0: applied})
@@ -205,7 +205,7 @@ def test_the_log_is_kept_for_the_transfers_of_this_replica(replica: Replica, mon
 
 
 def test_what_is_written_during_a_verification_is_synced_and_trimmed_meanwhile(replica: Replica) -> None:
-    cask, shard_log = replica.cask, replica.group.log
+    cask, shard_log = replica.engine, replica.group.log
     unsynced, entries = [0], [0]
 
     def meanwhile() -> None:
@@ -227,7 +227,7 @@ def test_what_is_written_during_a_verification_is_synced_and_trimmed_meanwhile(r
 
 def test_a_wish_for_a_verification_that_is_repeated_while_it_runs_is_met_by_it(replica: Replica) -> None:
     begun = 0
-    verify = replica.cask.verify
+    verify = replica.engine.verify
 
     def counted() -> Any:
         nonlocal begun
@@ -240,7 +240,7 @@ def test_a_wish_for_a_verification_that_is_repeated_while_it_runs_is_met_by_it(r
 
     write(replica, 2 * (64 << 10) // FRAME_BYTES)
     keep_up(replica)
-    replica.cask.verify = counted  # type: ignore[method-assign]
+    replica.engine.verify = counted  # type: ignore[method-assign]
     replica.upkeep._worker.meanwhile = wish  # type: ignore[attr-defined]
     wish()
     for _ in range(3):
@@ -257,7 +257,7 @@ def test_a_verification_that_finds_damage_has_met_the_wish_but_verified_nothing(
         raise Damaged(replica.path, 0, "bad")
 
     found: list[Damaged] = []
-    monkeypatch.setattr(replica.cask, "verify", verify)
+    monkeypatch.setattr(replica.engine, "verify", verify)
     monkeypatch.setattr(replica.upkeep, "_damaged", found.append)
     replica.upkeep.verify_wanted = True
     keep_up(replica)

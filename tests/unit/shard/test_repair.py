@@ -122,8 +122,8 @@ def test_a_damaged_value_is_an_error_alone_and_waits_for_another_replica_among_o
     tmp_path: Path, replicas: tuple[str, ...]
 ) -> None:
     replica = make_replica(tmp_path, Disk(), replicas)
-    replica.cask.put(b"key", b"value")
-    file = replica.cask.files[-1].path
+    replica.engine.put(b"key", b"value")
+    file = replica.engine.files[-1].path
     content = file.read_bytes()
     with file.open("r+b") as opened:
         opened.seek(content.index(b"value"))

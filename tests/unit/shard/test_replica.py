@@ -173,7 +173,7 @@ def test_a_snapshot_that_comes_damaged_is_asked_for_again(
     replica.receive("n2", (SNAPSHOT_CHUNK, 0, 5, 0, 0, 0, data))
     replica.receive("n2", (SNAPSHOT_END, 0, 5, 1))
     assert replica.group.log.standing is Standing.LEARNER
-    assert (replica.cask.applied, replica.repairs, replica.damage) == (0, 1, None)
+    assert (replica.engine.applied, replica.repairs, replica.damage) == (0, 1, None)
 
 
 def test_the_upkeep_removes_a_snapshot_that_has_become_pointless(
@@ -261,7 +261,7 @@ def test_a_long_value_that_is_being_written_is_waited_for_before_its_file_is_clo
     replica = make_replica(journal)
     order: list[str] = []
     started, go_on = threading.Event(), threading.Event()
-    cask, close = replica.cask, replica.cask.close
+    cask, close = replica.engine, replica.engine.close
     monkeypatch.setattr(cask, "close", lambda: (order.append("closed"), close()))
 
     def write() -> None:

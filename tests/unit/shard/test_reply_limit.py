@@ -100,7 +100,7 @@ def leader(tmp_path: Path) -> Iterator[Leader]:
     leader = Leader(tmp_path)
     assert RespError not in map(type, leader(*FILL))
     yield leader
-    leader.cask.close()
+    leader.engine.close()
 
 
 def test_every_kind_of_reply_is_measured() -> None:
