@@ -229,6 +229,7 @@ class Proposer(Gathering):
             self.outcomes.close(self)
         self.outcomes.end_late(now)
         self.reads.tick(now)
+        self.blocked.retry_restores()
         if self.group is None:
             self.blocked.tick(now)
         if self.outcomes.queue or self.callers or self.reads:

@@ -86,5 +86,6 @@ def test_restoring_an_element_is_retried_only_if_it_was_not_applied(error: RespE
     follower.blocked.leave(waiting_client(follower))
     follower.seal().applied([[[b"jobs", b"job"]]])
     follower.seal().fail(error)
+    follower.blocked.retry_restores()
     resent = follower.seal().runs[0].commands if follower.callers else []
     assert resent == [[b"RPUSH", b"jobs", b"job"]] * retries

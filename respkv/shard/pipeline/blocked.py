@@ -99,6 +99,7 @@ class Blocked:
         self._number = random.getrandbits(48)  # of no earlier life of this node
         self._changes = 0  # how often leaders may have lost tickets
         self._asked_at = 0.0
+        self._refused_restores: list[list[bytes]] = []
 
     def __len__(self) -> int:
         return len(self._clients)
@@ -230,7 +231,9 @@ class Blocked:
         """Restores elements that were popped for a client that has gone. Retries if that was certainly not applied."""
 
         def on_failure(error: RespError) -> None:
-            if error.text.startswith(("BUSY ", "CLUSTERDOWN ")):
+            if errors.is_refusal(error):  # this can last for hours, and retrying at once would be a busy loop
+                self._refused_restores.append(command)
+            elif error.text.startswith("CLUSTERDOWN "):
                 self._give_back(command)
 
         self._proposer.write(_Question(None, lambda _reply: None, on_failure), 0, command)
@@ -257,6 +260,12 @@ class Blocked:
             replies = decode_replies(origin.replies, 1)
             if replies is not None:  # else the leader's node tells
                 self.served(-origin.request, replies[0])
+
+    def retry_restores(self) -> None:
+        """Resubmits the restoring commands that admission control has refused. Call it periodically."""
+        commands, self._refused_restores = self._refused_restores, []
+        for command in commands:
+            self._give_back(command)
 
     def ask_again(self) -> None:
         """There is another leader, or a link broke: tickets may be lost."""

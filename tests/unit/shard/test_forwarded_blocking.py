@@ -10,7 +10,7 @@ import pytest
 import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv import errors
 from respkv.commands.core.table import Growth
-from respkv.reply import NULL_ARRAY
+from respkv.reply import NULL_ARRAY, RespError
 from respkv.shard.pipeline.admission import growth_of, reduce
 from respkv.shard.pipeline.batcher import Gathering, Nobody
 from respkv.shard.pipeline.blocked import Blocked
@@ -69,6 +69,24 @@ def test_a_waiting_client_times_out_with_nil_while_the_disk_is_full() -> None:
     assert reduce(batch, FULL)
     batch.applied([None])
     assert follower.replies == [NULL_ARRAY]
+
+
+@pytest.mark.parametrize("error", [FULL, RespError("OOM command not allowed when used memory > 'maxmemory'.")])
+def test_an_element_popped_for_a_disconnected_client_is_restored_once_writes_are_admitted(error: RespError) -> None:
+    follower = Follower()
+    client = follower.blocked.block(None, 0, BRPOP, follower.replies.append)
+    follower.seal().applied([[WAITING, 1, *BRPOP]])
+    follower.blocked.leave(client)
+    follower.seal().applied([[[b"jobs", b"job"]]])
+    for _ in range(3):
+        follower.seal().fail(error)
+        assert not follower.callers  # no busy loop
+        follower.blocked.retry_restores()
+    batch = follower.seal()
+    assert batch.runs == [Ops([[b"RPUSH", b"jobs", b"job"]])]
+    batch.applied([1])
+    follower.blocked.retry_restores()
+    assert not follower.callers
 
 
 @pytest.mark.parametrize(
