@@ -267,7 +267,7 @@ class Node:
         return proposer
 
     def _accept(self, cluster_view: bool) -> Connection:
-        return Connection(self.server, cluster_view)
+        return self.server.connect(cluster_view)
 
     # -- certificates
 
@@ -503,8 +503,7 @@ class Node:
         self.server.shared_users.stop()
         end = time.monotonic() + STOP_S
         await self._wait_while(self._is_wanted, end)
-        for waiting in list(self.server.blocked.values()):
-            waiting.close()
+        self.server.close_blocked()
         for connection in list(self.server.clients.values()):
             connection.close_when_answered()
         await self._wait_while(self._busy, end)
@@ -547,9 +546,8 @@ class Node:
 
     def _busy(self) -> bool:
         """Whether anybody waits for this node."""
-        clients = self.server.clients.values()
         withdrawing = any(proposer.blocked for proposer in self.server.proposers)
-        return self._is_wanted() or self._owes() or withdrawing or any(client.waiting for client in clients)
+        return self._is_wanted() or self._owes() or withdrawing or bool(self.server.busy_clients())
 
 
 class _FatalGate:

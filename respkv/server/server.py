@@ -24,6 +24,7 @@ from respkv.reply import RespError
 from respkv.resp.limits import Limits
 from respkv.server.auth.access import Access
 from respkv.server.auth.renaming import PLAIN, renamed, without
+from respkv.server.clients.connection import Connection
 from respkv.server.clients.pipeline import Runner
 from respkv.server.commands.client_lines import client_line
 from respkv.server.dispatch.blocking import BlockedCall
@@ -56,7 +57,6 @@ from respkv.storage import Snapshot
 if TYPE_CHECKING:
     from respkv.commands.core.table import Spec
     from respkv.server.auth.users import SharedUsers
-    from respkv.server.clients.connection import Connection
     from respkv.server.session.bursts import Burst
     from respkv.server.session.session import Session
 
@@ -208,6 +208,19 @@ class Server:
             replica.machine.hits = replica.machine.misses = 0
 
     # -- connections
+
+    def connect(self, cluster_view: bool) -> Connection:
+        """Returns the protocol object for a client that a listener has accepted."""
+        return Connection(self, cluster_view)
+
+    def close_blocked(self) -> None:
+        """Disconnects the clients that are in a blocking command, as Redis does at shutdown."""
+        for blocked in list(self.blocked.values()):
+            blocked.close()
+
+    def busy_clients(self) -> list[int]:
+        """Returns the IDs of the clients that are waiting for a reply."""
+        return [number for number, connection in self.clients.items() if connection.waiting]
 
     @property
     def is_protected(self) -> bool:

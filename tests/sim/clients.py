@@ -160,7 +160,7 @@ class Client:
         if epoch != self._epoch or self.node is None:
             return
         if self._connection is None:
-            self._connection = Connection(self.node.server, cluster_view=False)
+            self._connection = self.node.server.connect(cluster_view=False)
             self._connection.connection_made(Transport(partial(self._receive, epoch)))  # type: ignore[arg-type]
         self._connection.data_received(data)
 

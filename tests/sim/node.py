@@ -484,5 +484,5 @@ class SimNode:
                 found.append(f"{where}: a snapshot under way")
             if any(Orphans(replica.engine, set()).find()):
                 found.append(f"{where}: parts of collections that are gone")
-        found += [f"client {number}" for number, connection in self.server.clients.items() if connection.waiting]
+        found += [f"client {number}" for number in self.server.busy_clients()]
         return found
