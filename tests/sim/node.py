@@ -55,10 +55,9 @@ class SimReplica(Replica):
 
     host: SimNode
 
-    def _open_engine(self) -> Bitcask:
-        cask = super()._open_engine()
-        self.host.casks.append(cask)
-        return cask
+    def _engine_opened(self, engine: Any) -> None:
+        super()._engine_opened(engine)
+        self.host.casks.append(engine)
 
     def _apply(self, index: int, term: int, command: bytes) -> None:
         self.host.world.watch.applied(self, index, term, command, self.engine.applied)
@@ -480,7 +479,7 @@ class SimNode:
                 found.append(f"{where}: held acknowledgements or votes")
             if group.leader and any(window.bytes or window.sent for window in group.sending._windows.values()):
                 found.append(f"{where}: a window that is not empty")
-            if replica.snapshots.senders or replica.receiver.busy or replica._incoming_path.exists():
+            if replica.snapshots.senders or replica.receiver.busy or replica.store.incoming_path.exists():
                 found.append(f"{where}: a snapshot under way")
             if any(Orphans(replica.engine, set()).find()):
                 found.append(f"{where}: parts of collections that are gone")

@@ -45,6 +45,7 @@ from respkv.shard.replica import maintenance as upkeep_module
 from respkv.shard.replica import placement as placement_module
 from respkv.shard.replica import repair as repair_module
 from respkv.shard.replica import replica as replica_module
+from respkv.shard.replica import store as store_module
 from respkv.shard.state import executor as executor_module
 from respkv.shard.state import machine as machine_module
 from respkv.storage import record as record_module
@@ -287,7 +288,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         (placement_module, "QUIET_S", world.return_after_s),
         (placement_module, "REST_S", world.return_after_s),
         (replica_module, "Machine", SimMachine),
-        (replica_module, "LAYOUT", {**LAYOUT, "bucket_of": few_buckets}),
+        (store_module, "LAYOUT", {**LAYOUT, "bucket_of": few_buckets}),
         (reads_module, "Read", SimRead),
         *_long_values(world.scenario.mib),
         (sending_module, "MESSAGE_BYTES", world.scenario.message_bytes),

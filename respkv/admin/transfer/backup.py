@@ -30,7 +30,7 @@ from respkv.keyspace.rdb import streams
 from respkv.keyspace.rdb.packed import UNPORTABLE_ITEM_BYTES
 from respkv.keyspace.system import DATABASES_MAX, LAYOUT
 from respkv.shard.state.machine import Machine
-from respkv.storage import Bitcask
+from respkv.storage.opening import open_engine
 from respkv.system import platform
 
 _PIECE_BYTES: Final = 256 << 10
@@ -101,7 +101,7 @@ def write_backup(first: Address, output: BinaryIO, seen: Seen, warn: Callable[[s
             path = Path(directory, str(shard))
             with naming(tempfile.gettempdir()):
                 _fetch_from_leader(shard, leaders, path, seen)
-            with Bitcask(path, **LAYOUT) as engine:
+            with open_engine(path, **LAYOUT) as engine:
                 count += _write_shard(Machine(engine), writer, seen, warn, has_libraries=shard == 0)
     writer.close()
     return count

@@ -15,7 +15,8 @@ from collections.abc import Callable
 from respkv.config import Config
 from respkv.raft.group import Group
 from respkv.raft.journal import Journal
-from respkv.storage import Bitcask, Damaged
+from respkv.storage.engine import Engine
+from respkv.storage.errors import Damaged
 from respkv.system.threads import Worker
 
 SYNC_EVERY_S = 10.0
@@ -35,7 +36,7 @@ class Upkeep:
 
     def __init__(
         self,
-        engine: Bitcask,
+        engine: Engine,
         group: Group,
         config: Config,
         journal: Journal,
@@ -67,7 +68,7 @@ class Upkeep:
         """Whether all files were found intact a moment ago."""
         return self._now() - self._verified_at < VERIFIED_FOR_S
 
-    def use(self, engine: Bitcask) -> None:
+    def use(self, engine: Engine) -> None:
         """Goes on with another log, after `stop`."""
         self.engine = engine
         self._synced_bytes = self._seen_bytes = engine.written_bytes
@@ -115,14 +116,14 @@ class Upkeep:
         due = self._has_much_to_sync or self._now() - self._synced_at >= SYNC_EVERY_S
         return due or shard_log.bytes > self._keep_bytes // 2 or self.group.shard in self._journal.pinned()
 
-    async def _sync(self, engine: Bitcask) -> None:
+    async def _sync(self, engine: Engine) -> None:
         point, written_bytes = engine.sync_point(), engine.written_bytes
         await self._run_job(engine, point.run)
         if engine is self.engine:
             engine.synced_to(point)
             self._synced_at, self._synced_bytes = self._now(), written_bytes
 
-    async def _verify(self, engine: Bitcask) -> None:
+    async def _verify(self, engine: Engine) -> None:
         try:
             for task in engine.verify():
                 await self._step(engine, task)
@@ -130,7 +131,7 @@ class Upkeep:
             self.verify_wanted = False
         self._verified_at = self._now()
 
-    async def _step(self, engine: Bitcask, task: Callable[[], None] | None) -> None:
+    async def _step(self, engine: Engine, task: Callable[[], None] | None) -> None:
         """Runs a task of background work (None: a pause), and syncs if much was written meanwhile."""
         if task is None:
             await self._worker.pause()
@@ -140,7 +141,7 @@ class Upkeep:
             await self._sync(engine)
             self._trim()
 
-    async def _run_job(self, engine: Bitcask, job: Callable[[], None]) -> None:
+    async def _run_job(self, engine: Engine, job: Callable[[], None]) -> None:
         """Runs `job` in the worker thread, unless the log is closed by then."""
 
         def guarded() -> None:

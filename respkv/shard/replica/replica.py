@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import structlog
@@ -17,14 +16,14 @@ from respkv.cluster.timeofday import wall_ms
 from respkv.cluster.topology import Shard
 from respkv.config import Config
 from respkv.fileio.disk import Disk
-from respkv.keyspace.system import LAYOUT, SystemRecord
+from respkv.keyspace.system import SystemRecord
 from respkv.raft.group import Group, Timing
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.raft.log import Standing
 from respkv.raft.messages import APPEND, INTRODUCE, INTRODUCED, PATIENCE, SNAPSHOT_ACK, SNAPSHOT_BEGIN, Message
 from respkv.raft.rejoin import Membership
-from respkv.raft.snapshot import INCOMING, SnapshotReceiver
+from respkv.raft.snapshot import SnapshotReceiver
 from respkv.raft.validation import check
 from respkv.shard.handle import Proposer
 from respkv.shard.pipeline.leader_hint import LeaderNews
@@ -33,11 +32,11 @@ from respkv.shard.protocol.messages import check_append
 from respkv.shard.replica.gc import Cleanup
 from respkv.shard.replica.maintenance import Upkeep
 from respkv.shard.replica.placement import Placement
-from respkv.shard.replica.repair import StartError, put_aside
 from respkv.shard.replica.snapshots import Snapshots
+from respkv.shard.replica.store import ReplicaStore
 from respkv.shard.state.machine import Machine
-from respkv.storage import Bitcask, Damaged
-from respkv.storage.formats import refuse_newer
+from respkv.storage.engine import Engine
+from respkv.storage.errors import Damaged
 from respkv.system.threads import Worker
 
 log = structlog.get_logger()
@@ -67,24 +66,22 @@ class Replica:
     ) -> None:
         self.shard = shard
         self.node = node
-        self.path = config.dir / f"shard-{shard.id}"
         self.dirty = False
         self._config = config
         self._journal = journal
         self._send = send
         self._worker = worker
         self._fatal = fatal
-        self._disk = disk
         self._now = now
         self._unix_ms = unix_ms
         self._led_since = now()
         self._leader_news = LeaderNews(node, config.cluster_timeout_ms / 1000, now())
-        self.repairs = 0
         self.damage: Damaged | None = None
         self._hand_over_at = now()
         self._system_listeners: dict[bytes, Callable[[SystemRecord], None]] = {}
         shard_log = journal.logs[shard.id]
-        self.engine = self._open()
+        self.store = store = ReplicaStore(shard, config, journal, disk, self._engine_opened)
+        self.engine = store.open()
         machine = Machine(self.engine, unix_ms)
         others = [name for name in shard.replicas if name != node]
         timing = Timing(config.election_timeout_ms / 1000, config.heartbeat_ms / 1000)
@@ -132,7 +129,9 @@ class Replica:
         assert self.proposer.leading is not None
         self.leading = self.proposer.leading
         self.placement = Placement(shard.replicas)
-        self.receiver = SnapshotReceiver(shard.id, self._incoming_path, disk, send, self._install, self._room_bytes)
+        self.receiver = SnapshotReceiver(
+            shard.id, store.incoming_path, disk, send, self._install, store.available_bytes
+        )
         self.receiver.drop()  # what an earlier process has left
         self.membership = Membership(self.group, others, identity or Identity(), send=send, repaired=self._repaired)
 
@@ -143,76 +142,12 @@ class Replica:
         return self.proposer.machine
 
     @property
-    def _incoming_path(self) -> Path:
-        return self.path.with_name(self.path.name + INCOMING)
+    def repairs(self) -> int:
+        """How often this replica found corruption that the other replicas had to repair."""
+        return self.store.repairs
 
-    def _room_bytes(self) -> int:
-        """How much a snapshot may write."""
-        try:
-            free = self._disk.free_bytes(self._config.dir)
-        except OSError as error:
-            log.warning("disk_usage_unknown", reason=str(error))
-            return 0
-        return free - self._config.disk_headroom_bytes
-
-    @property
-    def _alone(self) -> bool:
-        return len(self.shard.replicas) == 1
-
-    def _open(self) -> Bitcask:
-        """The log in the replica's directory; an empty one if that is damaged or missing."""
-        there = self.path.exists()
-        try:
-            engine = self._open_engine()
-            reason = self._reconcile(engine)
-            if reason is None:
-                return engine
-            engine.close()
-            damage = Damaged(self.path, 0, reason if there else "it is missing")
-            if self._alone:
-                raise StartError(str(damage))
-        except Damaged as damaged:
-            if self._alone:
-                raise
-            damage = damaged
-        self._tell_damage(damage)
-        shard_log = self._journal.logs[self.shard.id]
-        shard_log.lose()
-        if shard_log.standing is Standing.VOTER:
-            shard_log.stand(Standing.LEARNER)
-        self._journal.flush_and_wait()  # before the damaged files, which are the only sign of it, go
-        if there:
-            put_aside(self.path, self._config.disk_headroom_bytes, self._disk)
-        return self._open_engine()
-
-    def _open_engine(self) -> Bitcask:
-        engine = Bitcask(
-            self.path,
-            **LAYOUT,
-            segment_bytes=self._config.segment_bytes,
-            disk=self._disk,
-            merge_dead_ratio=self._config.merge_dead_ratio,
-            cache_bytes=self._config.read_cache_bytes // max(1, len(self._journal.logs)),
-        )
+    def _engine_opened(self, engine: Engine) -> None:
         engine.on_damage = self._damaged
-        return engine
-
-    def _reconcile(self, engine: Bitcask) -> str | None:
-        """Makes journal and Bitcask log meet. Returns the reason if entries between them are missing."""
-        shard_log = self._journal.logs[self.shard.id]
-        term = shard_log.term_at(engine.applied)
-        if engine.applied > shard_log.last_index or (
-            term is not None and engine.applied > 1 and term != engine.applied_term
-        ):
-            # What is applied is committed: the journal lost it in a power cut, or a snapshot has brought it.
-            log.warning("journal_behind_data", shard=self.shard.id, journal=shard_log.last_index, data=engine.applied)
-            shard_log.reset(engine.applied, engine.applied_term)
-        elif max(1, engine.applied) < shard_log.base_index:
-            return (
-                f"it holds entries up to {engine.applied}, the journal begins behind {shard_log.base_index}: "
-                "the data are older than the journal"
-            )
-        return None
 
     # -- called by the group
 
@@ -257,7 +192,7 @@ class Replica:
         try:
             step()
         except Damaged:  # an entry cannot be applied here; `_damaged` was called
-            if self._alone:
+            if self.store.is_only_replica:
                 raise
             self._start_over()
 
@@ -265,7 +200,7 @@ class Replica:
         self.machine.tick()
         self.group.tick()
         self.membership.tick()
-        if self.damage is not None and not self._alone:
+        if self.damage is not None and not self.store.is_only_replica:
             self._prepare_repair()
 
     def receive(self, peer: str, message: Message) -> None:
@@ -322,19 +257,11 @@ class Replica:
 
     # -- damage
 
-    def _tell_damage(self, damage: Damaged) -> None:
-        log.error(
-            "replica_damaged", shard=self.shard.id, file=str(damage.file), offset=damage.offset, reason=damage.reason
-        )
-        if not self._alone:
-            self.repairs += 1
-            log.warning("replica_repairing", shard=self.shard.id)
-
     def _damaged(self, damage: Damaged) -> None:
         """A record that is in use is not intact."""
         if self.damage is None:
             self.damage = damage
-            self._tell_damage(damage)
+            self.store.report_corruption(damage)
             self.proposer.avoid_plain_reads()
 
     def _prepare_repair(self) -> None:
@@ -353,8 +280,7 @@ class Replica:
             self._close_files(worthless=True)
             self.group.start_over()
             self.membership.lost()
-            put_aside(self.path, self._config.disk_headroom_bytes, self._disk)
-            self._use(self._open_engine())
+            self._use(self.store.quarantine())
         except Exception as error:  # noqa: BLE001 - the node must not go on with half a state
             self._fatal(error)
             return
@@ -375,10 +301,11 @@ class Replica:
         self.leading.abandon_run()
         self.proposer.applying.let_go()  # no descriptor may be closed while it is written to
         with self.upkeep.files:
-            self.engine.failed = self.engine.failed or worthless
+            if worthless:
+                self.engine.fail()
             self.engine.close()
 
-    def _use(self, engine: Bitcask) -> None:
+    def _use(self, engine: Engine) -> None:
         self.engine = engine
         self.upkeep.use(engine)
         machine = Machine(engine, self._unix_ms)
@@ -408,19 +335,14 @@ class Replica:
     def _install(self, index: int, term: int) -> None:
         """Replaces the state by the files received."""
         try:
-            refuse_newer(self._incoming_path)
+            self.store.check_incoming()
             self.cleanup.stop()
             self.upkeep.stop()
             self._close_engine()
-            Bitcask.install(self.path, self._incoming_path, self._disk)
-            engine = self._open_engine()
-            if (engine.applied, engine.applied_term) != (index, term):
-                engine.close()
-                raise Damaged(self.path, 0, f"a snapshot up to {index} reaches {engine.applied}")
-            self._use(engine)
+            self._use(self.store.install(index, term))
             self.group.installed(index, term)
         except Damaged as damaged:
-            self._tell_damage(damaged)
+            self.store.report_corruption(damaged)
             self._start_over()
             return
         except Exception as error:  # noqa: BLE001 - the node must not go on with half a state

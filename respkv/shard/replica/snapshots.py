@@ -17,7 +17,7 @@ import structlog
 from respkv.raft.group import Group
 from respkv.raft.messages import Message
 from respkv.raft.snapshot import SnapshotSender
-from respkv.storage import Bitcask
+from respkv.storage.engine import Engine
 
 log = structlog.get_logger()
 
@@ -67,7 +67,7 @@ class Snapshots:
         catching_up = [max(start, matched(peer)) for peer, (start, end) in self._delivered.items() if now < end]
         return min([index, *under_way, *catching_up])
 
-    def begin(self, peers: Iterable[str], engine: Bitcask) -> None:
+    def begin(self, peers: Iterable[str], engine: Engine) -> None:
         """Starts a transfer of `engine` to each of `peers`, as far as there are descriptors."""
         group = self._group
         for peer in peers:

@@ -254,7 +254,7 @@ def test_a_verification_that_finds_damage_has_met_the_wish_but_verified_nothing(
 ) -> None:
     def verify() -> Any:
         yield None
-        raise Damaged(replica.path, 0, "bad")
+        raise Damaged(replica.store.path, 0, "bad")
 
     found: list[Damaged] = []
     monkeypatch.setattr(replica.engine, "verify", verify)

@@ -151,7 +151,7 @@ def test_a_snapshot_is_refused_where_the_disk_has_no_room_for_it_and_the_headroo
     replica.receive("n2", (SNAPSHOT_BEGIN, 0, 5, 1, 10, 1, [["000001.0.data", size]]))
     fits = free_mib == 300
     assert answers == [("n2", (SNAPSHOT_ACK, 0, 5, 0 if fits else -1))]
-    assert replica._incoming_path.exists() is fits
+    assert replica.store.incoming_path.exists() is fits
     replica.receive("n2", (SNAPSHOT_CHUNK, 0, 5, 0, 0, 0, b"x"))
     assert answers[-1] == ("n2", (SNAPSHOT_ACK, 0, 5, 1 if fits else -1))
 
