@@ -1,7 +1,7 @@
-"""Where clients come in: the addresses and ports of both views, plain and over TLS, and the Unix socket.
+"""The client listeners: the TCP ports of the standalone and cluster views, plain and TLS, and the Unix socket.
 
-Certificates may be renewed while clients come and go: the sockets go on listening, what connects from then on gets the
-new ones, and who is connected stays.
+Certificates can be renewed without closing a socket. New connections get the new certificates, and existing
+connections stay open.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from respkv.net import tls
 from respkv.net.listener import listen, listen_unix, relisten
 
 Accept = Callable[[bool], asyncio.BaseProtocol]
-"""Makes the protocol of a new client: whether it gets the cluster view."""
+"""Creates the protocol for a new connection. The argument says whether the client gets the cluster view."""
 
 
-class _SecureDoor(NamedTuple):
+class _TlsListener(NamedTuple):
     factory: Callable[[], asyncio.BaseProtocol]
     servers: list[asyncio.Server]
 
 
-class Doors:
+class ClientListeners:
     """All listening sockets for clients."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, config: Live, accept: Accept) -> None:
@@ -33,13 +33,13 @@ class Doors:
         self._live = config
         self._accept = accept
         self._plain: list[asyncio.Server] = []
-        self._secure: list[_SecureDoor] = []
+        self._secure: list[_TlsListener] = []
 
     def _factory(self, cluster_view: bool) -> Callable[[], asyncio.BaseProtocol]:
         return lambda: self._accept(cluster_view)
 
     async def open(self) -> None:
-        """Raises ConfigError."""
+        """Opens all configured listeners. Raises ConfigError."""
         config = self._live.config
         context = tls.for_clients(config) if config.tls_port or config.tls_cluster_port else None
         views = (
@@ -52,7 +52,7 @@ class Doors:
                 self._plain += await self._listen(option, port, factory)
             if tls_port:
                 servers = await self._listen(f"tls-{option}", tls_port, factory, context)
-                self._secure.append(_SecureDoor(factory, servers))
+                self._secure.append(_TlsListener(factory, servers))
         if config.unixsocket is not None:
             factory, mode = self._factory(cluster_view=False), int(config.unixsocketperm, 8)
             self._plain.append(await listen_unix(self._loop, factory, config.unixsocket, mode, config.tcp_backlog))
@@ -70,20 +70,20 @@ class Doors:
         )
 
     async def renew(self, config: Config) -> None:
-        """From now on clients that come over TLS get what `config` says. Raises ConfigError; then nothing changes."""
+        """Uses the certificates of `config` for new TLS connections. Raises ConfigError, and then changes nothing."""
         if not self._secure:
             return
         context = tls.for_clients(config)
-        doors, self._secure = self._secure, []
-        for factory, servers in doors:
+        listeners, self._secure = self._secure, []
+        for factory, servers in listeners:
             renewed = await relisten(self._loop, factory, servers, config.tcp_backlog, context)
-            self._secure.append(_SecureDoor(factory, renewed))
+            self._secure.append(_TlsListener(factory, renewed))
 
     def close(self) -> None:
         for server in self._plain:
             server.close()
-        for door in self._secure:
-            for server in door.servers:
+        for listener in self._secure:
+            for server in listener.servers:
                 server.close()
         unixsocket = self._live.config.unixsocket
         if unixsocket is not None:

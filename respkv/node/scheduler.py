@@ -1,36 +1,41 @@
-"""The turn: what a node does once per turn of its event loop, if anything has happened.
+"""Runs a node's work for one event loop iteration: execute, replicate, sync, reply.
 
-Whatever happens marks its replica dirty. `Turn.run` lets each dirty replica propose, send and apply, sends one frame
-per peer, writes the journal once, and writes the replies that are complete. Where the disk is quick it waits for that
-to be synced, and sends what has waited for it: acknowledgements, and the replies to what no other node has to have.
+Any event that concerns a replica marks it dirty. `Scheduler.run` lets each dirty replica propose, send and apply, then
+sends one frame per peer, writes the journal once, and sends the replies that are complete. If the disk is fast it also
+syncs the journal inline and sends what was waiting for that: Raft acknowledgements, and the replies to writes that need
+no other node.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from respkv.cluster.peers import Peers
-    from respkv.raft.journal import Journal
-    from respkv.server.server import Server
-    from respkv.shard.handle import Proposer
-    from respkv.shard.pipeline.pace import Pace
-    from respkv.shard.replica.replica import Replica
+from respkv.cluster.peers import Peers
+from respkv.raft.journal import Journal
+from respkv.server.server import Server
+from respkv.shard.handle import Proposer
+from respkv.shard.pipeline.pace import Pace
+from respkv.shard.replica.replica import Replica
 
 
-class Turn:
-    """That of one node. `call_soon` is the loop's; `fatal` is called with what must not happen.
+class Scheduler:
+    """Runs a node's pending work at most once per loop iteration.
 
-    remote   proposers of the shards that have no replica here
-    is_over  the node is closed
+    Args:
+        call_soon: the event loop's method of that name.
+        pace: decides whether writes are held back for a larger batch.
+        fatal: called with any exception that escapes the work.
+
+    Attributes:
+        remote: the proposers of the shards that have no replica on this node.
+        is_closed: set when the node has shut down; `run` then does nothing.
     """
 
     def __init__(
         self, call_soon: Callable[[Callable[[], None]], object], pace: Pace, fatal: Callable[[BaseException], None]
     ) -> None:
         self.remote: list[Proposer] = []
-        self.is_over = False
+        self.is_closed = False
         self._call_soon = call_soon
         self._pace = pace
         self._fatal = fatal
@@ -41,27 +46,29 @@ class Turn:
         self._journal: Journal
         self._sync: Callable[[], None]
 
-    def take(self, server: Server, peers: Peers, journal: Journal, sync: Callable[[], None]) -> None:
-        """What it works with, before the first turn. `sync` syncs the journal if the disk is quick."""
+    def attach(self, server: Server, peers: Peers, journal: Journal, sync: Callable[[], None]) -> None:
+        """Supplies the components before the first `run`. `sync` syncs the journal inline if the disk is fast."""
         self._server, self._peers, self._journal, self._sync = server, peers, journal, sync
 
     def wake(self, replica: Replica) -> None:
-        """Something has happened that concerns `replica`."""
+        """Marks `replica` as having work and schedules a run."""
         if not replica.dirty:
             replica.dirty = True
             self._dirty.append(replica)
             self.schedule()
 
     def schedule(self) -> None:
-        """Something has happened."""
+        """Schedules a run unless one is already scheduled."""
         if not self._scheduled:
             self._scheduled = True
             self._call_soon(self.run)
 
     def run(self) -> None:
-        """Runs what clients have sent. What others wait for leaves first then; what is applied, and commands that were
-        put off, come behind it."""
-        if self.is_over:  # a command that was given up wants to be run again
+        """Executes the commands that have arrived and sends everything that peers and clients are waiting for.
+
+        Applying acknowledged entries and executing deferred commands come last, because they would delay the replies.
+        """
+        if self.is_closed:  # abandoning a suspended command during shutdown schedules one more run
             return
         server, peers = self._server, self._peers
         try:
@@ -70,7 +77,7 @@ class Turn:
             dirty, self._dirty = self._dirty, []
             self._pace.look(sum([replica.proposer.gathered for replica in dirty]))
             if any(replica.leading.is_suspended for replica in dirty):
-                server.send_posted()  # its next part takes some milliseconds
+                server.send_posted()  # the next slice of the suspended command takes several milliseconds
             for replica in dirty:
                 replica.pump()
             for proposer in self.remote:
@@ -78,7 +85,7 @@ class Turn:
             peers.flush()
             self._journal.flush()
             server.send_answers()
-            scheduled, self._scheduled = self._scheduled, True  # what waits for the disk leaves in this turn
+            scheduled, self._scheduled = self._scheduled, True  # work that the sync unblocks needs no further run
             waiting = len(self._dirty)
             self._sync()
             peers.flush()
@@ -86,14 +93,14 @@ class Turn:
             for replica in woken:
                 replica.answer_durable()
             server.send_answers()
-            # Only what the disk has woken may be through with that.
+            # Only a replica that was woken by the sync alone can be idle now.
             self._dirty = woken[:waiting] + [replica for replica in woken[waiting:] if not replica.goes_idle()]
             self._scheduled = scheduled
             if self._dirty:
                 self.schedule()
             for replica in dirty + woken:
                 replica.apply_answered()
-        except Exception as error:  # noqa: BLE001 - what escapes apply leaves a state nobody may trust
+        except Exception as error:  # noqa: BLE001 - after a failed apply the state cannot be trusted
             self._fatal(error)
             return
         server.end_turn()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.node.node import Node
+from respkv.node.core import NodeCore
 from tests.integration.test_scheduler import cluster
 from tests.support.nodes import Waiter, alone, serving
 from tests.support.one_leader import damage
@@ -26,7 +26,7 @@ class Asked(Waiter):
         self.answers[token] = value
 
 
-async def run(node: Node, *commands: list[bytes]) -> dict[int, object]:
+async def run(node: NodeCore, *commands: list[bytes]) -> dict[int, object]:
     """The replies to commands of one client of `node`, by position."""
     part = Asked()
     for token, args in enumerate(commands):

@@ -11,7 +11,7 @@ import pytest
 
 from respkv.cluster.slots import slot_of
 from respkv.fileio.disk import Disk
-from respkv.node.node import Node
+from respkv.node.core import NodeCore
 from tests.integration.test_corrupt_records import run
 from tests.integration.test_scheduler import cluster
 from tests.support.nodes import Waiter, alone, serving
@@ -37,7 +37,7 @@ class Written:
         monkeypatch.setattr(Disk, "write", counted)
         monkeypatch.setattr(Disk, "clear", lambda *_: None)  # zeros in journal segments to come
 
-    async def by_setting_bits(self, nodes: list[Node], bits: dict[int, int], at_once: int) -> None:
+    async def by_setting_bits(self, nodes: list[NodeCore], bits: dict[int, int], at_once: int) -> None:
         """Has a node set them, so many in one go, and looks at what that takes."""
         await until(lambda: len({node.replicas[0].machine.applied for node in nodes}) == 1, 20)
         self._bytes.clear()

@@ -87,7 +87,7 @@ def test_a_shard_waits_if_it_has_not_much_to_write(
     proposer = leader.proposer
     assert proposer is not None
     before = proposer.leading.proposed
-    proposer.leading._pace.holds = True
+    proposer.leading.pace.holds = True
     clients = [writes(world, leader, [b"a"], plain=True)]
     proposer.join(Waiter(value_bytes))
     proposer.put(0, b"a'", b"v")
@@ -95,7 +95,7 @@ def test_a_shard_waits_if_it_has_not_much_to_write(
     assert proposer.leading.proposed - before == entries - 1
     assert leader.scheduled  # it is pumped again in the next turn
     clients.append(writes(world, leader, [b"b"]))
-    proposer.leading._pace.holds = False
+    proposer.leading.pace.holds = False
     world.settle(0.3)
     assert proposer.leading.proposed - before == entries
     assert {outcome(client) for client in clients} == {"applied"}
@@ -105,7 +105,7 @@ def test_a_shard_waits_if_it_has_not_much_to_write(
 def test_a_node_gathers_for_all_its_shards_until_a_turn_brings_nothing(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with serving(alone(tmp_path)) as (node,):
-            node._pace._now = lambda: 0.0  # however slow the machine is
+            node.pace._now = lambda: 0.0  # however slow the machine is
             proposers = node.proposers
             before = [proposer.leading.proposed for proposer in proposers]
             part = Waiter()
@@ -113,7 +113,7 @@ def test_a_node_gathers_for_all_its_shards_until_a_turn_brings_nothing(tmp_path:
                 for proposer in proposers[:2]:
                     for _ in range(each_brings):
                         proposer.write(part, 0, [b"INCR", b"key"])
-                node.turn.run()
+                node.scheduler.run()
                 assert [each.leading.proposed - last for each, last in zip(proposers, before, strict=True)] == proposed
             await part.wait()
             assert part.replies == [1, 2, 3] * 2

@@ -14,7 +14,8 @@ from respkv.cli.cluster import Wanted
 from respkv.cli.cluster import run as write_cluster
 from respkv.cluster.slots import slot_of
 from respkv.config import Config, load
-from respkv.node.node import SYNC_BYTES_AT_ONCE, Node
+from respkv.node.core import NodeCore
+from respkv.node.journal_sync import INLINE_SYNC_BYTES_MAX
 from respkv.raft.clock import Clock
 from respkv.raft.messages import ACK
 from respkv.shard.pipeline import applier as applying
@@ -34,30 +35,30 @@ def cluster(tmp_path: Path) -> list[Config]:
     return [load(tmp_path / f"node-{i}" / "respkv.toml", environ={}) for i in (1, 2, 3)]
 
 
-def incr(node: Node, key: bytes) -> Waiter:
+def incr(node: NodeCore, key: bytes) -> Waiter:
     """Writes to the first shard."""
     part = Waiter()
     node.proposers[0].write(part, 0, [b"INCR", key])
     return part
 
 
-async def nothing_open(node: Node) -> None:
+async def nothing_open(node: NodeCore) -> None:
     """Its leaders may run commands."""
     groups = [replica.group for replica in node.replicas.values()]
     await until(lambda: all(group.applied == group.log.last_index for group in groups))
 
 
-@pytest.mark.parametrize(("key_bytes", "at_once"), [(1, True), (SYNC_BYTES_AT_ONCE, False)])
+@pytest.mark.parametrize(("key_bytes", "at_once"), [(1, True), (INLINE_SYNC_BYTES_MAX, False)])
 def test_a_quick_disk_has_short_writes_at_the_end_of_the_turn(tmp_path: Path, key_bytes: int, at_once: bool) -> None:
     async def scenario() -> None:
         async with serving(alone(tmp_path)) as (node,):
             await nothing_open(node)
-            node._syncer._quick = True
+            node.journal_sync.syncer._quick = True
             part = incr(node, b"k" * key_bytes)
-            node.turn.run()
+            node.scheduler.run()
             assert (node.journal.synced == node.journal.sequence) is at_once
             assert part.ended.is_set() is at_once  # and so is what has to wait for nobody else
-            assert not (at_once and node.turn._dirty)
+            assert not (at_once and node.scheduler._dirty)
             await part.wait()
             assert part.replies == [1]
 
@@ -75,8 +76,8 @@ def test_a_put_is_answered_when_the_disk_has_it_and_applied_behind_that(tmp_path
     async def scenario() -> None:
         async with serving(alone(tmp_path)) as (node,):
             await nothing_open(node)
-            node._syncer._quick = True
-            sync_all, send = node._syncer._sync_all, node.server.send_posted
+            node.journal_sync.syncer._quick = True
+            sync_all, send = node.journal_sync.syncer._sync_all, node.server.send_posted
             applying = node.replicas[0].proposer.applying
             apply = applying.apply
 
@@ -87,13 +88,13 @@ def test_a_put_is_answered_when_the_disk_has_it_and_applied_behind_that(tmp_path
 
                 return told
 
-            node._syncer._sync_all = noted("synced", sync_all)  # type: ignore[method-assign]
+            node.journal_sync.syncer._sync_all = noted("synced", sync_all)  # type: ignore[method-assign]
             node.server.send_posted = noted("sent", send)  # type: ignore[method-assign]
             applying.apply = noted("applied", apply)  # type: ignore[method-assign]
             part = Put()
             node.proposers[0].join(part)
             node.proposers[0].put(0, b"key", b"value")
-            node.turn.run()
+            node.scheduler.run()
             assert story == ["sent", "synced", "answered", "sent", "applied", "sent"]
             assert part.ended.is_set()
             assert node.proposers[0].get_plain(0, b"key") == b"value"
@@ -142,8 +143,8 @@ def test_replies_do_not_wait_for_a_run_that_takes_long(tmp_path: Path, is_suspen
             node.server.send_posted = lambda: story.append("sent")  # type: ignore[method-assign]
             if is_suspended:
                 replica.leading._running = [MagicMock()]
-            node.turn.wake(replica)
-            node.turn.run()
+            node.scheduler.wake(replica)
+            node.scheduler.run()
             replica.pump, node.server.send_posted = pump, send  # type: ignore[method-assign]
             replica.leading._running = running
 
@@ -154,8 +155,8 @@ def test_replies_do_not_wait_for_a_run_that_takes_long(tmp_path: Path, is_suspen
 def test_a_long_write_goes_on_turn_by_turn(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with serving(alone(tmp_path)) as (node,):
-            node._syncer._judge = lambda seconds: None  # type: ignore[method-assign]  # quick for good
-            node._syncer._quick = True
+            node.journal_sync.syncer._judge = lambda seconds: None  # the disk stays fast
+            node.journal_sync.syncer._quick = True
             for value_bytes in (1 << 10, 9 << 20, 1 << 10):
                 part = Waiter()
                 node.proposers[0].join(part)
@@ -175,7 +176,7 @@ def test_a_command_that_writes_much_has_time_for_it(tmp_path: Path) -> None:
             part, proposer = Waiter(), node.proposers[0]
             proposer.write(part, 0, [b"SETRANGE", b"key", b"%d" % (32 << 20), b"end"])
             while not proposer.outcomes.proposals:
-                node.turn.run()
+                node.scheduler.run()
             [proposal] = proposer.outcomes.proposals.values()
             assert proposal.batches[0].deadline > proposer.now() + proposer.timeout_s + 2
             await part.wait()
@@ -188,19 +189,19 @@ def test_what_has_gathered_meanwhile_has_its_own_turn(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with serving(alone(tmp_path)) as (node,):
             await nothing_open(node)
-            node._syncer._quick = True
+            node.journal_sync.syncer._quick = True
             first, second = incr(node, b"a"), Waiter()
-            sync_all = node._syncer._sync_all
+            sync_all = node.journal_sync.syncer._sync_all
 
             def come_in_between(descriptors: tuple[int, ...]) -> Any:
                 node.proposers[0].write(second, 0, [b"INCR", b"a"])
                 return sync_all(descriptors)
 
-            node._syncer._sync_all = come_in_between  # type: ignore[method-assign]
-            node.turn.run()
+            node.journal_sync.syncer._sync_all = come_in_between  # type: ignore[method-assign]
+            node.scheduler.run()
             assert first.replies == [1]
             assert not second.ended.is_set()
-            node._syncer._sync_all = sync_all  # type: ignore[method-assign]
+            node.journal_sync.syncer._sync_all = sync_all  # type: ignore[method-assign]
             await second.wait()
             assert second.replies == [2]
 
@@ -210,7 +211,7 @@ def test_what_has_gathered_meanwhile_has_its_own_turn(tmp_path: Path) -> None:
 def test_what_is_written_without_waiting_for_the_disk_is_not_synced_in_the_turn(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with serving(alone(tmp_path, appendfsync="no")) as (node,):
-            node._syncer._quick = True
+            node.journal_sync.syncer._quick = True
             synced = node.journal.synced
             await incr(node, b"key").wait()
             assert node.journal.synced == synced < node.journal.sequence
@@ -229,9 +230,10 @@ def test_a_follower_with_a_quick_disk_acknowledges_in_the_turn_that_brought_an_e
 ) -> None:
     story: list[tuple[Any, ...]] = []
 
-    def follow(follower: Node, leader: str) -> None:
+    def follow(follower: NodeCore, leader: str) -> None:
         """Notes the turns of `follower`, its syncs and what it acknowledges."""
-        turn, sync_all, link = follower.turn.run, follower._syncer._sync_all, follower.peers.links[leader]
+        turn, link = follower.scheduler.run, follower.peers.links[leader]
+        sync_all = follower.journal_sync.syncer._sync_all
         send_now = link.send_now
 
         def noted_turn() -> None:
@@ -247,15 +249,15 @@ def test_a_follower_with_a_quick_disk_acknowledges_in_the_turn_that_brought_an_e
             story.extend(("ack", message[3]) for message in messages if message[0] == ACK)
             send_now(messages)
 
-        monkeypatch.setattr(follower.turn, "run", noted_turn)
-        monkeypatch.setattr(follower._syncer, "_sync_all", noted_sync)
+        monkeypatch.setattr(follower.scheduler, "run", noted_turn)
+        monkeypatch.setattr(follower.journal_sync.syncer, "_sync_all", noted_sync)
         monkeypatch.setattr(link, "send_now", noted_send)
 
     async def scenario() -> None:
         async with serving(*cluster(tmp_path)) as nodes:
             (leader,) = [node for node in nodes if node.proposers[0].leads]
             follower = nodes[nodes.index(leader) - 1]
-            follower._syncer._quick = True
+            follower.journal_sync.syncer._quick = True
             follow(follower, leader.config.node)
             part = incr(leader, b"k" * (64 << 10))
             index = leader.replicas[0].group.log[-1][1] + 1

@@ -23,10 +23,10 @@ SLOW = """
 import sys, time
 from respkv.cli import main
 from respkv.node.node import Node
-def read_much(self):
+def read_much(self, directory):
     print("reading", flush=True)
     time.sleep(60)
-Node._make_replicas = read_much
+Node._make_core = read_much
 sys.exit(main(sys.argv[1:]))
 """
 # A node that has clients to wait for when it stops.

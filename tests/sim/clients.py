@@ -107,8 +107,8 @@ class Client:
         self.world.given_back += [op for op in operations if op.args[0] in BLOCKING and op.args[0] != b"BLMOVE"]
 
     def connect(self) -> bool:
-        """Chooses a node that runs; False if there is none."""
-        up = self.world.up()
+        """Chooses a node that accepts clients; returns False if there is none."""
+        up = [node for node in self.world.nodes.values() if node.accepts_clients]
         if not up:
             return False
         crowded = self.world.scenario.crowd and self._rng.random() < 0.9

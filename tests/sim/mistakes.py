@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def _has_data(node: SimNode) -> bool:
-    has_manifest = node.vetting is not None and bool(node.vetting.manifest.runs)  # a full disk may have prevented it
+    has_manifest = bool(node.core.vetting.manifest.runs)  # a full disk may have prevented it
     return has_manifest and any(replica.group.log.durable > 1 for replica in node.replicas.values())
 
 
@@ -48,8 +48,7 @@ def _misplace(node: SimNode, own: Image, wrong: Image) -> None:
 def backup(world: World, rng: random.Random) -> None:
     """Not a mistake: the documented way to copy a node's files."""
     for node in _candidates(world, rng)[:1]:
-        assert node.vetting is not None
-        stored = node.vetting.manifest
+        stored = node.core.vetting.manifest
         node.backup = (stored.directory, max(stored.runs), _stopped_image(node))
         node.start()
 
@@ -61,7 +60,7 @@ def stale_restore(world: World, rng: random.Random) -> None:
             continue
         directory, number, image = node.backup
         peers = [peer for peer in world.up() if peer is not node and peer.own_directory is None]
-        runs = [peer.vetting.manifest.seen.get(node.name) for peer in peers if peer.vetting]
+        runs = [peer.core.vetting.manifest.seen.get(node.name) for peer in peers]
         if (
             sum(bool(run and run.directory == directory and run.number > number) for run in runs)
             == len(world.names) - 1

@@ -1,7 +1,7 @@
-"""A simulated process: journal, replicas, proposers and server of one node, with the turn of a real one.
+"""A simulated node process: the real `NodeCore` on a simulated clock, disk and network.
 
-Everything in it but its disk is lost when it ends. `kill` leaves what was written, `lose_power` only what the disk
-kept; a fault that respkv answers by stopping (`fatal`) kills. A paused process stands still: what comes for it waits.
+Only the disk survives the end of the process. `kill` keeps everything that was written; with `power` it keeps only what
+was durable. An error that respkv treats as fatal kills the process. A paused process does not run, and its events wait.
 """
 
 from __future__ import annotations
@@ -13,24 +13,18 @@ from math import inf
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from respkv.cluster.link import PING
-from respkv.cluster.timeofday import TimeOfDay, wall_ms
+from respkv.cluster.peers import Gate
+from respkv.cluster.timeofday import wall_ms
 from respkv.config import Config
 from respkv.config.live import Live
 from respkv.config.tree import Cluster
 from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.digest import digest
 from respkv.node import manifest
-from respkv.node.scheduler import Turn
-from respkv.node.vetting import Vetting
-from respkv.raft.identity import Identity
+from respkv.node.core import MAINTENANCE_S, TICK_S, DataDirectory, Environment, NodeCore
+from respkv.node.journal_sync import SyncDone
 from respkv.raft.journal import Journal
-from respkv.raft.messages import REPLICA_KIND_MAX
-from respkv.server.events.peer_messages import PUBLISH
-from respkv.server.host.acks import ACKS_ASK
 from respkv.server.server import Server
-from respkv.shard.handle import Proposer
-from respkv.shard.pipeline.pace import Pace
-from respkv.shard.replica.repair import open_journal
 from respkv.shard.replica.replica import Replica
 from respkv.storage import Bitcask
 from respkv.storage.errors import Damaged, Failed
@@ -41,9 +35,7 @@ from tests.sim.watch import Broken
 if TYPE_CHECKING:
     from tests.sim.world import World
 
-TICK_S = 0.025
-UPKEEP_S = 0.5
-PING_TURNS = 40
+PING_S = 1.0
 
 
 def _raise(_connection: Any, error: Exception) -> None:
@@ -51,9 +43,17 @@ def _raise(_connection: Any, error: Exception) -> None:
 
 
 class SimReplica(Replica):
-    """A replica whose doings are watched."""
+    """A replica that reports what it applies, and its role changes, to the invariant checker."""
 
-    host: SimNode
+    def __init__(self, host: SimNode, *args: Any, **options: Any) -> None:
+        self.host = host
+        super().__init__(*args, **options)
+        self.machine.scripts.limit_s = inf  # it would be measured in real time
+        self.group._SyncObj__otherNodes = SortedNodes(self.group._SyncObj__otherNodes)
+        host.replicas[self.shard.id] = self
+
+    def place_leader(self, **options: Any) -> None:
+        super().place_leader(self.host.world.return_after_s, **options)
 
     def _engine_opened(self, engine: Any) -> None:
         super()._engine_opened(engine)
@@ -98,17 +98,16 @@ class SimReplica(Replica):
                 return found.last_applied, self.engine.clock_ms, found.value, found.keys
 
 
-class _Links(dict[str, None]):
-    """The peers that a node has a link to, as `Server` asks for them."""
-
-
 class SimPeers:
-    """In the place of `respkv.cluster.peers.Peers`: what a turn gathers leaves at its end."""
+    """Replaces `respkv.cluster.peers.Peers`: the links of one process, on the simulated network."""
 
-    def __init__(self, node: SimNode) -> None:
-        self.links = _Links()
+    gate: Gate
+
+    def __init__(self, node: SimNode, core: NodeCore) -> None:
+        self.links: dict[str, None] = {}  # the peers that have passed vetting
         self.out: dict[str, list[Any]] = {}
         self._node = node
+        self._core = core
 
     def send(self, peer: str, message: Any) -> bool:
         if peer not in self.links:
@@ -117,22 +116,8 @@ class SimPeers:
             self.out[peer].append(message)
         else:
             self.out[peer] = [message]
-            self._node.turn.schedule()
+            self._core.scheduler.schedule()
         return True
-
-    def present(self, name: str, claim: bytes) -> None:
-        self._node.world.network.post(self._node.name, name, [(PING, wall_ms(), claim)])
-
-    def unblock(self, name: str) -> None:
-        node = self._node
-        if node.own_directory is not None:
-            raise Broken(f"{node.name} works with {name}, although it has the wrong directory")
-        if name not in self.links:
-            node.connected(name)
-
-    def block(self, name: str) -> None:
-        if name in self.links:
-            self._node.disconnected(name)
 
     def waiting_bytes(self, peer: str) -> int:
         return 0
@@ -143,8 +128,85 @@ class SimPeers:
     def flush(self) -> None:
         out, self.out = self.out, {}
         for peer, messages in out.items():
-            if peer in self.links:
-                self._node.world.network.post(self._node.name, peer, messages)
+            self._node.world.network.post(self._node.name, peer, messages)
+
+    def ping(self) -> None:
+        for peer in self.links:
+            self.send(peer, (PING, wall_ms()))
+
+    def receive(self, peer: str, message: Any) -> None:
+        if message[0] == PING:
+            self._core.time_of_day.heard(peer, message[1])
+            self.gate.heard(peer, message[2] if len(message) > 2 else None)
+        elif peer in self.links:
+            self._core.deliver(peer, message)
+
+    # -- called by the gate
+
+    def present(self, name: str, claim: bytes) -> None:
+        self._node.world.network.post(self._node.name, name, [(PING, wall_ms(), claim)])
+
+    def unblock(self, name: str) -> None:
+        if self._node.own_directory is not None:
+            raise Broken(f"{self._node.name} works with {name}, although it has the wrong directory")
+        if name not in self.links:
+            self.links[name] = None
+            self._core.link_up(name)
+
+    def block(self, name: str) -> None:
+        if name in self.links:
+            del self.links[name]
+            self.out.pop(name, None)
+            self._core.link_down(name)
+
+
+class SimSyncer:
+    """Replaces `respkv.system.threads.Syncer`: one sync runs at a time, and requests made meanwhile are merged."""
+
+    def __init__(self, node: SimNode, done: SyncDone) -> None:
+        self._node = node
+        self._done = done
+        self._is_syncing = False
+        self._queued: tuple[tuple[int, ...], int] | None = None
+        self._inline: tuple[tuple[int, ...], int] | None = None
+
+    def request(self, descriptors: tuple[int, ...], sequence: int) -> None:
+        self._queued = (descriptors, sequence)
+        if not self._is_syncing:
+            self._begin()
+
+    def request_at_once(self, descriptors: tuple[int, ...], sequence: int) -> None:
+        world = self._node.world
+        if world.in_step and not self._is_syncing and self._node.sync_s[0] < 0.001 and world.rng.random() < 0.9:
+            self._inline = (descriptors, sequence)
+        else:
+            self.request(descriptors, sequence)
+
+    def end_turn(self) -> None:
+        if self._inline is not None:
+            request, self._inline = self._inline, None
+            self._sync(*request, self._node.disk.begin_sync())
+
+    def _begin(self) -> None:
+        assert self._queued is not None
+        node, request, self._queued = self._node, self._queued, None
+        self._is_syncing = True
+        node.world.later(node.world.rng.uniform(*node.sync_s), partial(self._end, *request, node.disk.begin_sync()))
+
+    def _end(self, descriptors: tuple[int, ...], sequence: int, begun: int) -> None:
+        self._sync(descriptors, sequence, begun)
+        self._is_syncing = False
+        if self._queued is not None:
+            self._begin()
+
+    def _sync(self, descriptors: tuple[int, ...], sequence: int, begun: int) -> None:
+        error: BaseException | None = None
+        try:
+            for descriptor in descriptors:
+                self._node.disk.sync(descriptor, begun)
+        except OSError as caught:
+            error = caught
+        self._done(sequence, error)
 
 
 class SimNode:
@@ -166,7 +228,7 @@ class SimNode:
         self.replicas: dict[int, SimReplica] = {}
         self.casks: list[Bitcask] = []
         self.journal: Journal | None = None
-        self.vetting: Vetting | None = None  # only in scenarios with operator mistakes
+        self.core: NodeCore
         self.own_directory: Image | None = None  # kept aside while the node has a wrong one
         self.backup: tuple[str, int, Image] | None = None  # id of the directory, its last run, its files
 
@@ -206,13 +268,6 @@ class SimNode:
         self.stands = False
         self.stands_until = 0.0
         self.kept = []
-        self._syncing = False
-        self._sync_wanted: tuple[tuple[int, ...], int] | None = None
-        self._sync_due: tuple[tuple[int, ...], int] | None = None
-        self._pace = Pace(self.clock)
-        if not world.in_step:
-            self._pace.look = lambda _gathered: None  # type: ignore[method-assign]
-        self.turn = Turn(partial(world.later, 0.0), self._pace, self.fatal)
         self.replicas = {}
         world.story.tell(self.name, "starts")
         world.act(self, self._open)
@@ -220,55 +275,46 @@ class SimNode:
             world.network.redial()
 
     def _open(self) -> None:
-        world = self.world
-        config = self.config()
-        shards = world.topology.shards_of(self.name)
-        self.peers = SimPeers(self)
-        found = self._inspect() if world.scenario.mistakes else None
-        self.journal = open_journal(config, shards, self.disk)
-        identity = Identity(config.dir / "journal", self.disk)
-        self.journal.on_failure = self.fatal
-        self.time_of_day = TimeOfDay()
-        self.journal.sync_request = self._request_sync
-        for shard in shards:
-            SimReplica.host = self  # for the constructor, which opens files
-            replica = SimReplica(
-                shard, self.name, config, self.journal, send=self.peers.send, wake=self.turn.wake, worker=Worker(world),
-                fatal=self.fatal, disk=self.disk, now=self.clock, identity=identity, pace=self._pace,
-                unix_ms=self.time_of_day.now_ms,
-            )  # fmt: skip
-            replica.host = self
-            replica.machine.scripts.limit_s = inf  # it would be measured in real time
-            replica.group._SyncObj__otherNodes = SortedNodes(replica.group._SyncObj__otherNodes)
-            self.replicas[shard.id] = replica
-        if found is not None:
-            groups = {shard: replica.group for shard, replica in self.replicas.items()}
-            self.vetting = Vetting(
-                config.dir, found, world.topology, self.name, identity=identity, groups=groups, links=self.peers,
-                disk=self.disk,
-            )  # fmt: skip
-        self.proposers = [self._proposer(shard) for shard in world.topology.shards]
-        self.server = Server(
-            Live(config), world.topology, self.name, self.proposers, list(self.replicas.values()), self.journal,
-            self.peers, wake=self.turn.schedule, stop=lambda: None,
-        )  # fmt: skip
-        self.server.fault = _raise
-        self.turn.take(self.server, self.peers, self.journal, self._sync_at_once)  # type: ignore[arg-type]
-        world.later(world.rng.random() * TICK_S, partial(self._tick, 0))
-        world.later(world.rng.random() * UPKEEP_S, self._keep_up)
-
-    def _inspect(self) -> manifest.Manifest:
+        world, config = self.world, self.config()
         try:
-            return manifest.inspect(self.disk.root, self.world.topology, self.name)
+            directory = DataDirectory.open(config, world.topology, self.disk)
         except manifest.WrongDirectory as error:
             self.fatal(error)
+        self.journal = directory.journal
+        environment = Environment(
+            now=self.clock,
+            call_soon=partial(world.later, 0.0),
+            disk=self.disk,
+            worker=Worker(world),
+            make_syncer=partial(SimSyncer, self),
+            make_peers=partial(SimPeers, self),
+            make_replica=partial(SimReplica, self),
+            fatal=self.fatal,
+            stop=lambda: None,
+            restart=lambda: None,
+        )
+        self.core = core = NodeCore(Live(config), world.topology, directory, environment)
+        core.server.fault = _raise
+        if not world.in_step:
+            core.pace.look = lambda _gathered: None
+        for interval_s, action in ((TICK_S, core.tick), (MAINTENANCE_S, core.maintain), (PING_S, core.peers.ping)):
+            world.later(world.rng.random() * interval_s, partial(self._repeat, interval_s, action))
 
-    def _proposer(self, shard: Any) -> Proposer:
-        if shard.id in self.replicas:
-            return self.replicas[shard.id].proposer
-        proposer = Proposer(shard, self.name, None, None, send=self.peers.send, wake=self.turn.schedule, now=self.clock)
-        self.turn.remote.append(proposer)
-        return proposer
+    def _repeat(self, interval_s: float, action: Callable[[], None]) -> None:
+        try:
+            action()
+        except Exception as error:  # noqa: BLE001 - fatal in a real process too
+            self.fatal(error)
+        self.world.later(interval_s, partial(self._repeat, interval_s, action))
+
+    @property
+    def server(self) -> Server:
+        return self.core.server
+
+    @property
+    def accepts_clients(self) -> bool:
+        """Whether the node is up and knows the ACL users. Until then it would refuse every command."""
+        return self.up and self.core.server.access.known
 
     def kill(self, *, power: bool = False) -> None:
         """The process ends at once; with `power` its disk forgets, too."""
@@ -335,126 +381,24 @@ class SimNode:
         self.world.story.tell(self.name, "stops", str(error).replace(str(self.world.root), ""))
         raise Died
 
+    # -- called by the network
+
     def deliver(self, peer: str, message: Any) -> None:
-        kind, shard = message[0], message[1]
-        try:
-            if kind == PING:
-                self.time_of_day.heard(peer, message[1])
-                if self.vetting is not None and len(message) > 2:
-                    self.vetting.heard(peer, message[2])
-            elif self.vetting is not None and peer not in self.peers.links:
-                return
-            elif kind <= REPLICA_KIND_MAX:
-                if shard in self.replicas:
-                    self.replicas[shard].receive(peer, message)
-            elif kind >= PUBLISH:
-                self.server.peer_messages.receive(peer, message)
-            elif kind >= ACKS_ASK:
-                self.server.acks.receive(peer, message)
-            else:
-                self.proposers[shard].receive(peer, message)
-        except Exception as error:  # noqa: BLE001 - as the node does
-            self.fatal(error)
+        self.core.peers.receive(peer, message)
 
     def link_up(self, peer: str) -> None:
-        if self.vetting is None:
-            self.connected(peer)
-        else:
-            self.vetting.link_up(peer)
+        self.core.peers.gate.link_up(peer)
 
     def link_down(self, peer: str) -> None:
-        if self.vetting is None:
-            self.disconnected(peer)
-        else:
-            self.peers.block(peer)
-            self.vetting.link_down(peer)
-
-    def connected(self, peer: str) -> None:
-        self.peers.links[peer] = None
-        self.peers.send(peer, (PING, wall_ms()))
-        for replica in self.replicas.values():
-            replica.link_up(peer)
-
-    def disconnected(self, peer: str) -> None:
-        self.peers.links.pop(peer, None)
-        self.peers.out.pop(peer, None)
-        for replica in self.replicas.values():
-            replica.link_down(peer)
-        for proposer in self.turn.remote:
-            proposer.link_lost(peer)
-
-    def _tick(self, turn: int) -> None:
-        for replica in self.replicas.values():
-            replica.tick()
-        if turn % PING_TURNS == 0:
-            for peer in self.peers.links:
-                self.peers.send(peer, (PING, wall_ms()))
-        if turn % 4 == 0:
-            for proposer in self.proposers:
-                proposer.tick()
-                proposer.remove_expired()
-        self.world.later(TICK_S, partial(self._tick, turn + 1))
-
-    def _keep_up(self) -> None:
-        assert self.journal is not None
-        if self.vetting is not None:
-            try:
-                self.vetting.review()
-            except (OSError, manifest.WrongDirectory) as error:
-                self.fatal(error)
-        self.journal.release()
-        for replica in self.replicas.values():
-            replica.start_upkeep()
-            replica.send_snapshots()
-            replica.place_leader(self.world.return_after_s)
-        self.world.later(UPKEEP_S, self._keep_up)
-
-    # -- the disk
-
-    def _request_sync(self, descriptors: tuple[int, ...], sequence: int) -> None:
-        """As `respkv.system.threads.Syncer`: one at a time, and what is asked for meanwhile is one."""
-        if self.world.in_step and not self._syncing and self.sync_s[0] < 0.001 and self.world.rng.random() < 0.9:
-            self._sync_due = (descriptors, sequence)
-            return
-        self._sync_wanted = (descriptors, sequence)
-        if not self._syncing:
-            self._begin_sync()
-
-    def _sync_at_once(self) -> None:
-        if self._sync_due is not None:
-            (descriptors, sequence), self._sync_due = self._sync_due, None
-            self._sync(descriptors, sequence, self.disk.begin_sync())
-
-    def _begin_sync(self) -> None:
-        assert self._sync_wanted is not None
-        (descriptors, sequence), self._sync_wanted = self._sync_wanted, None
-        self._syncing = True
-        begun = self.disk.begin_sync()
-        self.world.later(self.world.rng.uniform(*self.sync_s), partial(self._end_sync, descriptors, sequence, begun))
-
-    def _end_sync(self, descriptors: tuple[int, ...], sequence: int, begun: int) -> None:
-        self._sync(descriptors, sequence, begun)
-        self._syncing = False
-        if self._sync_wanted is not None:
-            self._begin_sync()
-
-    def _sync(self, descriptors: tuple[int, ...], sequence: int, begun: int) -> None:
-        error: BaseException | None = None
-        try:
-            for descriptor in descriptors:
-                self.disk.sync(descriptor, begun)
-        except OSError as caught:
-            error = caught
-        assert self.journal is not None
-        for shard_log in self.journal.sync_done(sequence, error):
-            self.replicas[shard_log.shard].group.durable_moved()
+        self.core.peers.block(peer)
+        self.core.peers.gate.link_down(peer)
 
     # -- at the end
 
     def leftovers(self) -> list[str]:
         """What should be gone once nothing is under way."""
         found = []
-        for proposer in self.proposers:
+        for proposer in self.core.proposers:
             outcomes = proposer.outcomes
             open_ones = {
                 "gathered": proposer.callers,

@@ -5,7 +5,6 @@ Each runs `python -m tests.sim` in a process of its own, which fixes the order o
 
 from __future__ import annotations
 
-import os
 import random
 import subprocess
 import sys
@@ -18,12 +17,12 @@ import pytest
 from respkv.shard.protocol.large_values import LongApply
 from tests.sim.seams import Worker
 
-FRESH_SECONDS = "30"
+RANDOM_SEEDS = 20
 
 
-def simulate(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
+def simulate(*arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "tests.sim", *arguments]
-    return subprocess.run(command, env=os.environ | environment, capture_output=True, text=True)
+    return subprocess.run(command, capture_output=True, text=True)
 
 
 def last_line(result: subprocess.CompletedProcess[str]) -> str:
@@ -32,9 +31,10 @@ def last_line(result: subprocess.CompletedProcess[str]) -> str:
 
 @pytest.mark.timeout(600)
 def test_new_seeds_break_no_promise() -> None:
-    result = simulate(SECONDS=FRESH_SECONDS)
+    first = random.randrange(10**12)
+    result = simulate("seeds", str(first), str(first + RANDOM_SEEDS))
     assert result.returncode == 0, result.stdout + result.stderr
-    assert int(last_line(result).split()[0]) >= 5, "the machine is too slow to say anything"
+    assert last_line(result).startswith(f"{RANDOM_SEEDS} seeds")
 
 
 @pytest.mark.timeout(600)

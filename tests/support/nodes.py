@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from respkv.config import Config, load
+from respkv.node.core import NodeCore
 from respkv.node.node import Node
 from respkv.shard.pipeline.batcher import Caller
 from tests.integration.test_cli import free_ports
@@ -40,17 +41,17 @@ def alone(directory: Path, **flags: str) -> Config:
 
 
 @asynccontextmanager
-async def serving(*configs: Config) -> AsyncIterator[list[Node]]:
+async def serving(*configs: Config) -> AsyncIterator[list[NodeCore]]:
     """Nodes that were started, once each shard has a leader and nothing is written any more; they stop at the end."""
     thresholds = gc.get_threshold()
     nodes = [Node(config) for config in configs]
     await asyncio.gather(*(node.start() for node in nodes))
     try:
         shards = nodes[0].topology.shards
-        await until(lambda: all(any(node.proposers[shard.id].leads for node in nodes) for shard in shards), 20)
+        await until(lambda: all(any(node.core.proposers[shard.id].leads for node in nodes) for shard in shards), 20)
         if nodes[0].config.appendfsync == "always":
-            await until(lambda: all(node.journal.synced == node.journal.sequence for node in nodes), 20)
-        yield nodes
+            await until(lambda: all(node.core.journal.synced == node.core.journal.sequence for node in nodes), 20)
+        yield [node.core for node in nodes]
     finally:
         for node in nodes:
             node.stop()

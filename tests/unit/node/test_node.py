@@ -1,4 +1,4 @@
-"""What a node does when it stops, and what it must not outlive."""
+"""The order of a node's shutdown, and the errors that are fatal to it."""
 
 from __future__ import annotations
 
@@ -10,45 +10,46 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
+from respkv.node.core import NodeCore
 from respkv.node.node import Node
 
 
-def test_a_node_that_waits_for_its_end_gives_away_what_comes_back_to_it() -> None:
-    stopping: Any = MagicMock()
+def test_a_stopping_node_transfers_leadership_that_returns_to_it() -> None:
+    node: Any = MagicMock()
     conditions = [True, True, False]
-    asyncio.run(Node._wait_while(stopping, lambda: conditions.pop(0), math.inf))
-    assert stopping._step_aside.call_count == 3
+    asyncio.run(Node._wait_while(node, lambda: conditions.pop(0), math.inf))
+    assert node._give_up_leadership.call_count == 3
 
 
-def test_a_node_hands_over_then_answers_its_clients_then_the_other_nodes() -> None:
-    story: list[Any] = []
-    stopping: Any = MagicMock()
-    stopping._wait_while = AsyncMock(side_effect=lambda condition, _end: story.append(condition))
-    stopping.peers.leave = AsyncMock(side_effect=lambda: story.append("leave"))
-    stopping.peers.stop = AsyncMock()
+def test_shutdown_transfers_leadership_then_drains_clients_then_peers() -> None:
+    events: list[Any] = []
+    node: Any = MagicMock()
+    node._wait_while = AsyncMock(side_effect=lambda condition, _deadline: events.append(condition))
+    node.core.peers.leave = AsyncMock(side_effect=lambda: events.append("leave"))
+    node.core.peers.stop = AsyncMock()
     client = MagicMock()
-    client.close_when_answered.side_effect = lambda: story.append("close")
-    stopping.server.clients = {1: client}
-    asyncio.run(Node._shut_down(stopping))
-    assert story == [stopping._is_wanted, "close", stopping._busy, "leave", stopping._owes]
+    client.close_when_answered.side_effect = lambda: events.append("close")
+    node.core.server.clients = {1: client}
+    asyncio.run(Node._shut_down(node))
+    assert events == [node._is_transferring, "close", node._busy, "leave", node._owes_responses]
 
 
 @pytest.mark.parametrize(
     ("leads", "owes", "waits", "busy"),
     [(0, 0, 0, False), (1, 0, 0, True), (0, 1, 0, True), (0, 0, 1, True)],
 )
-def test_a_node_stops_when_nobody_waits_for_it(leads: int, owes: int, waits: int, busy: bool) -> None:
+def test_a_node_is_busy_while_a_peer_or_client_waits_for_it(leads: int, owes: int, waits: int, busy: bool) -> None:
     group = SimpleNamespace(leader=bool(leads), transferring="n2")
     replica = SimpleNamespace(group=group, proposer=SimpleNamespace(outcomes=SimpleNamespace(owes=bool(owes))))
-    client = SimpleNamespace(waiting=[object()] * waits)
+    server = SimpleNamespace(busy_clients=lambda: [object()] * waits)
     node = Node.__new__(Node)
-    node.replicas, node.server = cast("Any", ({0: replica}, SimpleNamespace(clients={1: client}, proposers=[])))
+    node.core = cast("Any", SimpleNamespace(replicas={0: replica}, server=server, proposers=[]))
     assert node._busy() is busy
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_what_must_not_end_ends_the_node(fails: bool) -> None:
-    """A tick that is not there any more would not be missed at once, but everything that waits for a deadline would."""
+def test_a_failed_periodic_task_is_fatal(fails: bool) -> None:
+    """Without its tick a node would seem healthy, but nothing would ever time out."""
 
     async def work() -> None:
         await asyncio.sleep(0)
@@ -70,10 +71,10 @@ def test_what_must_not_end_ends_the_node(fails: bool) -> None:
     assert [str(error) for error in failures] == ["no"] * fails
 
 
-def test_a_peer_that_cannot_be_told_to_all_ends_the_node() -> None:
+def test_a_failure_while_handling_a_link_event_is_fatal() -> None:
     failures: list[BaseException] = []
-    node: Any = SimpleNamespace(fatal=failures.append)
-    told: dict[str, str] = {"n1": ""}
+    core: Any = SimpleNamespace(_environment=SimpleNamespace(fatal=failures.append))
+    links: dict[str, str] = {"n1": ""}
     for peer in ("n1", "n2"):
-        Node._or_fatal(node, told.__delitem__, peer)
+        NodeCore._or_fatal(core, links.__delitem__, peer)
     assert [type(error) for error in failures] == [KeyError]
