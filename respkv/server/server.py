@@ -148,11 +148,11 @@ class Server:
         self.output_bytes_max = 0
         self.pending_bytes_max = 0
         for proposer in self.proposers:
-            proposer.on_slow = self.timekeeper.applied_slowly
-            proposer.on_script_flush = partial(log_script_flush, proposer.shard)
-            proposer.backlog = NodeBacklog(peers)
+            proposer.hooks.on_slow = self.timekeeper.applied_slowly
+            proposer.hooks.on_script_flush = partial(log_script_flush, proposer.shard)
+            proposer.hooks.backlog = NodeBacklog(peers)
         for replica in self.replicas:
-            replica.machine.scripts.surroundings = Surroundings(self, replica.proposer.shard)
+            replica.machine.settings.surroundings = Surroundings(self, replica.proposer.shard)
         config.watch(self._configure)
 
     def _configure(self, config: Config) -> None:
@@ -167,9 +167,9 @@ class Server:
         self.timekeeper.configure(config)
         encodings = Encodings(*map(self.config.number, LIMITS))
         for replica in self.replicas:
-            replica.machine.db.encodings = encodings
-            replica.machine.slow_s = self.timekeeper.slow_s
-            replica.machine.scripts.busy_s = config.busy_reply_threshold_ms / 1000
+            replica.proposer.state.set_encodings(encodings)
+            replica.machine.settings.slow_s = self.timekeeper.slow_s
+            replica.machine.settings.busy_s = config.busy_reply_threshold_ms / 1000
             replica.engine.merge_dead_ratio = config.merge_dead_ratio
         for proposer in self.proposers:
             proposer.timeout_s = config.cluster_timeout_ms / 1000
@@ -193,7 +193,10 @@ class Server:
     def lookups(self) -> tuple[int, int]:
         """How many keys commands found, and did not find, that they looked for in order to read them."""
         machines = [replica.machine for replica in self.replicas]
-        hits, misses = sum(machine.hits for machine in machines), sum(machine.misses for machine in machines)
+        hits, misses = (
+            sum(machine.lookups.hits for machine in machines),
+            sum(machine.lookups.misses for machine in machines),
+        )
         return self.stats.hits + hits, self.stats.misses + misses
 
     def reset_stats(self) -> None:
@@ -205,7 +208,7 @@ class Server:
         for proposer in self.proposers:
             proposer.expired = proposer.expiry_cut = 0
         for replica in self.replicas:
-            replica.machine.hits = replica.machine.misses = 0
+            replica.machine.lookups.hits = replica.machine.lookups.misses = 0
 
     # -- connections
 

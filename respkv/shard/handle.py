@@ -1,97 +1,90 @@
-"""The proposer: one shard as a node's clients see it. Gets into the log what they write, and hands them their replies.
+"""The handle through which a node's clients read and write one shard, whether or not the node holds a replica of it.
 
-It is made of parts:
+The handle creates these components and connects them. None of them calls the handle except through a callback.
 
-| part         | what                                                                      |
-| ------------ | ------------------------------------------------------------------------- |
-| `Gathering`  | its base: what clients write, until it becomes a batch                    |
-| `Leading`    | on the leader: runs batches, and proposes what they have written          |
-| `Forwarding` | elsewhere: sends batches and reads to the leader's node                   |
-| `Requests`   | on the leader: takes what other nodes forward                             |
-| `Applying`   | applies committed entries                                                 |
-| `Outcomes`   | knows where each batch is, and what becomes of it                         |
-| `Blocked`    | has this node's clients that wait for a key                               |
-| `Reads`      | has the reads that cannot be answered at once                             |
-| `Leadership` | knows who leads                                                           |
+| component    | responsibility                                                    |
+| ------------ | ----------------------------------------------------------------- |
+| `Batcher`    | collects this node's writes into a batch                          |
+| `Outcomes`   | tracks each batch until it is applied or fails                    |
+| `Leadership` | knows which node leads, and whether this one holds the lease      |
+| `Leading`    | on the leader: executes batches and proposes their records        |
+| `Forwarding` | on other nodes: sends batches and reads to the leader             |
+| `Requests`   | on the leader: accepts what other nodes forward                   |
+| `Applying`   | applies committed entries                                         |
+| `Reads`      | holds the reads that cannot be answered immediately               |
+| `Blocked`    | holds this node's clients that wait in BLPOP and similar commands |
+| `LocalState` | selects the state machine that serves reads                       |
 
-Batches of one node get into the log in the order in which they were gathered.
+The batches of one node enter the log in the order in which they were created.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from copy import copy
-from typing import Any, Literal
+from functools import partial
+from typing import Any
 
 from respkv.cluster.topology import Shard
-from respkv.keyspace.events import Observer
-from respkv.keyspace.usage import Usage
 from respkv.raft.group import Clock, Group
 from respkv.reply import RespError
-from respkv.shard.pipeline.admission import Refusal, strictest
+from respkv.shard.pipeline.admission import Refusal, Resource, strictest
 from respkv.shard.pipeline.applier import Applying
-from respkv.shard.pipeline.batcher import Caller, Gathering
+from respkv.shard.pipeline.batcher import Batcher, Caller
 from respkv.shard.pipeline.blocked import Blocked
 from respkv.shard.pipeline.forward_client import Forwarding
-from respkv.shard.pipeline.forward_server import Requests
+from respkv.shard.pipeline.forward_server import Requests, Responder
+from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX, Outcomes
 from respkv.shard.pipeline.leader import Leading
 from respkv.shard.pipeline.leader_hint import Leadership
 from respkv.shard.pipeline.pace import Pace
 from respkv.shard.pipeline.reads import Reads
 from respkv.shard.protocol.large_values import Offload, run_here
-from respkv.shard.protocol.messages import FORWARD, FORWARD_LONG, FORWARDED, LATER, READ, READ_DONE, SERVED, check
+from respkv.shard.protocol.messages import (
+    ClientServed,
+    Delayed,
+    Forward,
+    ForwardResponse,
+    ReadRequest,
+    ReadResponse,
+    Send,
+    parse,
+)
 from respkv.shard.protocol.operations import EXPIRE_OP
-from respkv.shard.state.executor import ScriptFlush
+from respkv.shard.state.local import LocalState
 from respkv.shard.state.machine import Machine
-from respkv.shard.state.reply_budget import Backlog
-from respkv.storage.cache import ReadCache
 
 EXPIRED_MIN = 256  # keys that one command removes,
 EXPIRED_MAX = 4096  # if there are always more
-
-GetPlain = Callable[[int, bytes], bytes | Literal[False] | None]
-Resource = Literal["disk", "files", "memory", "shard"]
-
-_NO_CACHE = ReadCache(0)
-
-
-class _NoLease:
-    """Stands for the group on a node without a replica."""
-
-    lease_until = float("-inf")
-
-
-def _not_here(slot: int, key: bytes) -> Literal[False]:
-    return False
 
 
 def _raise(error: BaseException) -> None:
     raise error
 
 
-class Expiry(Caller):
-    """The proposer's own removal of expired keys. Counts them."""
+class _Expiry(Caller):
+    """Receives the outcome of one active expiry operation: `on_end` gets the number of keys that it removed."""
 
-    __slots__ = ("_proposer",)
+    __slots__ = ("_on_end", "_removed")
 
-    def __init__(self, proposer: Proposer) -> None:
+    def __init__(self, on_end: Callable[[int], None]) -> None:
         super().__init__()
-        self._proposer = proposer
+        self._on_end = on_end
+        self._removed = 0
 
     def put(self, token: int, value: Any) -> None:
         if isinstance(value, int):
-            self._proposer.expired += value
+            self._removed = value
 
     def fail(self, ok: bytes, error: RespError) -> None:
         """They are still due, and will be proposed again."""
 
     def done(self) -> None:
-        self._proposer.expiring = False
+        self._on_end(self._removed)
 
 
-class Proposer(Gathering):
+class Proposer:
     """`group` and `machine` are None on a node without a replica of the shard."""
 
     def __init__(
@@ -101,39 +94,57 @@ class Proposer(Gathering):
         group: Group | None,
         machine: Machine | None,
         *,
-        send: Callable[[str, Any], bool],
+        send: Send,
         wake: Callable[[], None],
         now: Callable[[], float],
         offload: Offload = run_here,
         fatal: Callable[[BaseException], None] = _raise,
         pace: Pace | None = None,
     ) -> None:
-        super().__init__(now)
         self.shard = shard.id
         self.group = group
-        self.send = send
         self.wake = wake
-        self.is_replicated = len(shard.replicas) > 1
-        self.leadership = leadership = Leadership(shard, group)
-        self.leader = leadership.leader
-        self.outcomes = Outcomes(shard, leadership, send=send, wake=wake)
-        self.blocked = Blocked(self, node)
-        self.applying = Applying(node, machine, self.outcomes, self.blocked, wake=wake, offload=offload, fatal=fatal)
-        self.reads = reads = Reads(self)
-        self.read, self.read_long = reads.add, reads.add_long
-        self.on_slow: Callable[[Any, list[bytes], float], None] = lambda client, args, seconds: None
-        self.on_script_flush: Callable[[Any, ScriptFlush], None] = lambda client, flush: None
-        self.backlog = Backlog()
-        self.leading = None if group is None else Leading(self, group, pace or Pace())
-        self.forwarding = Forwarding(shard.id, self, self.outcomes, self.reads, leadership, send=send)
-        self.requests = Requests(self)
-        self.lease: Group | _NoLease = group or _NoLease()
-        self._observer: Observer | None = None
-        self._usage: Usage | None = None
-        self.use(machine)
-        self.refusal: Refusal | None = None
-        self.want: Refusal | None = None  # without that for a long command: scripts behind it, in the same run, go on
+        self.hooks = hooks = ServerHooks()
+        self.refusal: Refusal | None = None  # the strictest of `refusals`
+        self.want: Refusal | None = None  # ignores a busy script, because later scripts in the same run may still write
         self.refusals: dict[Resource, Refusal | None] = {"disk": None, "memory": None, "shard": None}
+        self.command_counts = [0, 0]  # commands of this node's clients: standalone view, cluster view
+
+        self.state = state = LocalState(machine)
+        self.batcher = batcher = Batcher(now, self._on_first_write, owner=self)
+        self.leadership = leadership = Leadership(shard, group)
+        self.outcomes = outcomes = Outcomes(shard, leadership, send=send, wake=wake)
+        self.blocked = Blocked(shard.id, node, batcher, state, send=send)
+        self.applying = Applying(node, state, outcomes, self.blocked, wake=wake, offload=offload, fatal=fatal)
+        self.reads = reads = Reads(batcher, outcomes, leadership, state, hooks, send=send, wake=wake)
+        self.forwarding = Forwarding(shard.id, batcher, outcomes, reads, leadership, send=send)
+        self.requests = Requests(batcher, outcomes, reads, state, Responder(leadership, hooks, send), self.refusals)
+        self.leading = (
+            None
+            if group is None
+            else Leading(
+                group,
+                batcher,
+                outcomes,
+                reads,
+                state,
+                hooks=hooks,
+                pace=pace or Pace(),
+                is_replicated=leadership.is_replicated,
+                wake=wake,
+                set_busy=partial(self.refuse, "shard"),
+            )
+        )
+
+        # Bound directly, to keep a call layer off the per-command path.
+        self.write, self.write_all = batcher.write, batcher.write_all
+        self.read, self.read_long = reads.add, reads.add_long
+        self.leader, self.lease = leadership.leader, leadership.lease
+        self.use, self.observe, self.track_usage = state.use, state.observe, state.track_usage
+        self.avoid_plain_reads = state.avoid_plain_reads
+        state.on_change = self._bind_read_path
+        self._bind_read_path()
+
         self._node = node
         self._preferred = shard.replicas[0]
         self.expired = 0
@@ -142,52 +153,27 @@ class Proposer(Gathering):
         self.expiring = False
         self.expires_actively = True
 
+    def _bind_read_path(self) -> None:
+        self.machine, self.get_plain, self.at_hand = self.state.reader, self.state.get_plain, self.state.at_hand
+
+    @property
+    def timeout_s(self) -> float:
+        """How long a command waits for its outcome before it fails."""
+        return self.batcher.timeout_s
+
+    @timeout_s.setter
+    def timeout_s(self, seconds: float) -> None:
+        self.batcher.timeout_s = seconds
+
+    @property
+    def gathered(self) -> int:
+        """The approximate number of writes in the open batch."""
+        return self.batcher.gathered
+
     @property
     def pending_bytes(self) -> int:
-        return self.size + self.outcomes.pending_bytes
-
-    def use(self, machine: Machine | None) -> None:
-        """The state to read from and to apply to (None: this node holds no replica)."""
-        self.applying.machine = machine
-        self._avoids_plain_reads = False
-        self.read_from(machine)
-
-    def read_from(self, machine: Machine | None) -> None:
-        """Sets `machine`, the one that serves reads and receives changes of settings.
-
-        While a run is suspended this is a `Machine.reader`, so the run keeps the settings with which it began.
-        """
-        self.machine = machine
-        self.get_plain: GetPlain = _not_here
-        self.at_hand = _NO_CACHE.at_hand
-        if machine is None:
-            return
-        observer, usage = self._observer, self._usage
-        if observer is not None and machine is not self.applying.machine:  # the original holds the run's events
-            observer = copy(observer)
-            observer.clear()
-        machine.db.observer, machine.db.usage = observer, usage
-        if self._avoids_plain_reads:
-            return
-        if usage is None:
-            self.get_plain, self.at_hand = machine.get_plain, machine.cache.at_hand
-        else:  # a cache hit would not be counted as an access
-            self.get_plain = usage.noting(machine.get_plain)
-
-    def observe(self, observer: Observer | None) -> None:
-        """`observer` hears of what is applied here from now on."""
-        self._observer = observer
-        self.read_from(self.machine)
-
-    def track_usage(self, usage: Usage | None) -> None:
-        """Records accesses to keys in `usage` from now on, for an LRU or LFU policy (None: stops recording)."""
-        self._usage = usage
-        self.read_from(self.machine)
-
-    def avoid_plain_reads(self) -> None:
-        """Sends all reads through `read` until the next `use`: it leaves damaged values to another replica."""
-        self._avoids_plain_reads = True
-        self.read_from(self.machine)
+        """The size of all writes that have no outcome yet, for back-pressure."""
+        return self.batcher.size + self.outcomes.pending_bytes
 
     def refuse(self, resource: Resource, refusal: Refusal | None) -> None:
         """Sets what speaks against writes for want of `resource` (None: nothing). The strictest refusal counts."""
@@ -200,39 +186,34 @@ class Proposer(Gathering):
         return self.group is not None and self.group.leader
 
     @property
-    def has_lease(self) -> bool:
-        """Whether the applied state is the newest at this moment."""
-        return self.lease.lease_until > Clock.now()
-
-    @property
     def serves_reads(self) -> bool:
         """Whether a read may be answered from the applied state now: the lease holds and no earlier read waits."""
         return self.lease.lease_until > Clock.now() and not self.reads
 
-    def begun(self) -> None:
+    def _on_first_write(self) -> None:
         if len(self.outcomes.proposals) < IN_FLIGHT_MAX:  # else the end of one wakes
             self.wake()
 
     def pump(self) -> None:
         """To be called once per loop turn: proposes or forwards what was gathered, and serves the reads that may be."""
         leads = self.leading is not None and self.leading.pump()
-        if not leads and (self.callers or self.outcomes.queue or self.reads):
+        if not leads and (self.batcher.callers or self.outcomes.queue or self.reads):
             self.forwarding.forward_all(self._node)
         self.reads.advance_long()
 
     def tick(self) -> None:
         """Ends what has waited too long; to be called a few times per second."""
-        now = self.now()
+        now = self.batcher.now()
         if self.leading is not None:
             self.leading.tick()
-        if self.callers and self._since + self.timeout_s <= now:
-            self.outcomes.close(self)
+        if self.batcher.is_overdue(now):
+            self.outcomes.close(self.batcher)
         self.outcomes.end_late(now)
         self.reads.tick(now)
         self.blocked.retry_restores()
         if self.group is None:
             self.blocked.tick(now)
-        if self.outcomes.queue or self.callers or self.reads:
+        if self.outcomes.queue or self.batcher.callers or self.reads:
             self.wake()
 
     def remove_expired(self) -> None:
@@ -247,34 +228,36 @@ class Proposer(Gathering):
         self._expired_max = min(2 * self._expired_max, EXPIRED_MAX) if is_cut else EXPIRED_MIN
         if keys:
             self.expiring = True
-            caller = Expiry(self)
-            self.write(caller, 0, [EXPIRE_OP, *keys])
+            self.write(_Expiry(self._on_expiry_end), 0, [EXPIRE_OP, *keys])
+
+    def _on_expiry_end(self, removed: int) -> None:
+        self.expired += removed
+        self.expiring = False
 
     # -- other nodes
 
-    def receive(self, peer: str, message: Any) -> None:
+    def receive(self, peer: str, wire: Any) -> None:
         """A message of the proposer of the same shard on node `peer`.
 
         Raises:
             BadMessage: nothing has changed; the link to `peer` is to be broken.
         """
-        check(message)
-        kind, _, request, *rest = message
-        if kind in {FORWARD, FORWARD_LONG}:
-            self.requests.on_forward(peer, request, *rest)
-            self.wake()
-        elif kind == FORWARDED:
-            self.forwarding.on_forwarded(request, *rest)
-            self.wake()
-        elif kind == READ:
-            self.requests.on_read(peer, request, *rest)
-        elif kind == READ_DONE:
-            self.reads.on_done(request, *rest)
-        elif kind == LATER:
-            self.reads.on_later(request, *rest)
-            self.forwarding.on_later(request, *rest)
-        elif kind == SERVED:
-            self.blocked.served(request, *rest)
+        match message := parse(wire):
+            case Forward():
+                self.requests.on_forward(peer, message)
+                self.wake()
+            case ForwardResponse():
+                self.forwarding.on_forwarded(message)
+                self.wake()
+            case ReadRequest():
+                self.requests.on_read(peer, message)
+            case ReadResponse():
+                self.reads.on_done(message)
+            case Delayed():
+                self.reads.on_later(message)
+                self.forwarding.on_later(message)
+            case ClientServed():
+                self.blocked.served(message.number, message.reply)
 
     def link_lost(self, peer: str) -> None:
         self.forwarding.link_lost(peer)

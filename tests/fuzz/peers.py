@@ -48,10 +48,10 @@ from respkv.server.session.session import Session
 from respkv.shard.pipeline.batcher import Caller
 from respkv.shard.protocol import messages
 from respkv.shard.protocol.entry import Origin, Written, encode_entry, encode_replies
+from respkv.shard.protocol.legacy import Guarded
 from respkv.shard.protocol.runs import LongPut, Ops, Puts, encode_runs
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, exec_args
 from respkv.shard.replica.replica import Replica
-from respkv.shard.state.legacy import Guarded
 from respkv.storage.batch import CLEAR_FIELD, TOMBSTONE_FIELD
 from respkv.storage.record import CLEAR_RECORD, encode_puts
 from respkv.storage.record import encode as encode_record

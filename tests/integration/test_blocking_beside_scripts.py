@@ -11,7 +11,7 @@ import pytest
 
 from respkv import errors
 from respkv.reply import RespError
-from respkv.shard.state.wait_queues import WAITING
+from respkv.shard.protocol.blocking import WAITING
 from tests.support.cluster import TestCluster, running_cluster, wait_until
 from tests.support.running import Wire
 from tests.unit.shard.test_forwarded_blocking import BRPOP, Follower

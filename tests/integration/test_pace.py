@@ -89,8 +89,8 @@ def test_a_shard_waits_if_it_has_not_much_to_write(
     before = proposer.leading.proposed
     proposer.leading.pace.holds = True
     clients = [writes(world, leader, [b"a"], plain=True)]
-    proposer.join(Waiter(value_bytes))
-    proposer.put(0, b"a'", b"v")
+    proposer.batcher.join(Waiter(value_bytes))
+    proposer.batcher.put(0, b"a'", b"v")
     proposer.pump()
     assert proposer.leading.proposed - before == entries - 1
     assert leader.scheduled  # it is pumped again in the next turn

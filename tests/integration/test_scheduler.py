@@ -21,7 +21,7 @@ from respkv.raft.messages import ACK
 from respkv.shard.pipeline import applier as applying
 from respkv.shard.pipeline.applier import DECODED_MAX, Applying
 from respkv.shard.pipeline.inflight import Outcomes
-from respkv.shard.protocol import messages as validation
+from respkv.shard.protocol import validation
 from respkv.shard.protocol.entry import Entry, decode_entry, encode_entry
 from respkv.shard.state import executor
 from tests.integration.test_cli import free_ports
@@ -92,8 +92,8 @@ def test_a_put_is_answered_when_the_disk_has_it_and_applied_behind_that(tmp_path
             node.server.send_posted = noted("sent", send)  # type: ignore[method-assign]
             applying.apply = noted("applied", apply)  # type: ignore[method-assign]
             part = Put()
-            node.proposers[0].join(part)
-            node.proposers[0].put(0, b"key", b"value")
+            node.proposers[0].batcher.join(part)
+            node.proposers[0].batcher.put(0, b"key", b"value")
             node.scheduler.run()
             assert story == ["sent", "synced", "answered", "sent", "applied", "sent"]
             assert part.ended.is_set()
@@ -159,8 +159,8 @@ def test_a_long_write_goes_on_turn_by_turn(tmp_path: Path) -> None:
             node.journal_sync.syncer._quick = True
             for value_bytes in (1 << 10, 9 << 20, 1 << 10):
                 part = Waiter()
-                node.proposers[0].join(part)
-                node.proposers[0].put(slot_of(b"key"), b"key", b"v" * value_bytes)
+                node.proposers[0].batcher.join(part)
+                node.proposers[0].batcher.put(slot_of(b"key"), b"key", b"v" * value_bytes)
                 await part.wait()
                 record = node.replicas[0].engine.get(b"key")
                 assert record is not None
@@ -178,7 +178,7 @@ def test_a_command_that_writes_much_has_time_for_it(tmp_path: Path) -> None:
             while not proposer.outcomes.proposals:
                 node.scheduler.run()
             [proposal] = proposer.outcomes.proposals.values()
-            assert proposal.batches[0].deadline > proposer.now() + proposer.timeout_s + 2
+            assert proposal.batches[0].deadline > proposer.batcher.now() + proposer.timeout_s + 2
             await part.wait()
             assert part.replies == [(32 << 20) + 3]
 
@@ -297,7 +297,9 @@ def test_a_follower_decodes_an_entry_once(tmp_path: Path, monkeypatch: pytest.Mo
 def test_only_the_very_command_that_was_decoded_is_not_decoded_again() -> None:
     machine = MagicMock()
     outcomes = Outcomes(MagicMock(), MagicMock(), send=MagicMock(), wake=MagicMock())
-    applying = Applying("b", machine, outcomes, MagicMock(), wake=MagicMock(), offload=MagicMock(), fatal=MagicMock())
+    applying = Applying(
+        "b", MagicMock(writer=machine), outcomes, MagicMock(), wake=MagicMock(), offload=MagicMock(), fatal=MagicMock()
+    )
     command, other = (encode_entry(now_ms, [], []) for now_ms in (1, 2))
     decoded = Entry(7, [], [])
     applying.keep_decoded(5, command, decoded)
@@ -321,12 +323,12 @@ def test_what_waits_behind_long_commands_has_time_as_long_as_some_are_run(
         async with serving(alone(tmp_path)) as (node,):
             await nothing_open(node)
             monkeypatch.setattr(executor, "LONG_RUN_S", 0.0)  # each command is a long one
-            proposer, now, passed_s = node.proposers[0], node.proposers[0].now, 0.0
-            proposer.now = lambda: now() + passed_s
+            proposer, now, passed_s = node.proposers[0], node.proposers[0].batcher.now, 0.0
+            proposer.batcher.now = lambda: now() + passed_s
             parts = []
             for _ in range(20):
                 parts.append(incr(node, b"k"))
-                proposer.outcomes.close(proposer)
+                proposer.outcomes.close(proposer.batcher)
             for part in parts:
                 await part.wait()
                 passed_s += proposer.timeout_s / 5

@@ -15,10 +15,10 @@ import msgspec
 
 from respkv.raft.chunking import Body, LongAppend
 from respkv.raft.log import NO_OP, Standing
+from respkv.shard.protocol.legacy import Guarded
 from respkv.shard.protocol.runs import LongPut, Ops, Puts
 from respkv.shard.protocol.transaction import EXEC_OP, Watched, exec_args
 from respkv.shard.replica.repair import open_journal
-from respkv.shard.state.legacy import Guarded
 from respkv.storage.record import STRING, Record, encode_puts, fingerprint_of
 from tests.sim import model
 from tests.sim.seams import few_slots

@@ -43,7 +43,7 @@ from respkv.shard.pipeline.inflight import Outcomes
 from respkv.shard.pipeline.leader import Leading
 from respkv.shard.pipeline.leader_hint import Leadership
 from respkv.shard.pipeline.reads import Read, Reads
-from respkv.shard.protocol import messages
+from respkv.shard.protocol import validation
 from respkv.shard.protocol.entry import Entry, Origin, decode_replies
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.protocol.transaction import Watched
@@ -588,7 +588,7 @@ def torn_tail_accepted(replace: Callable[..., None]) -> None:
 
 @mutation("ends of long commands are judged by entries that their leader does not have", **_BEHEADED)
 def judges_what_will_be_refused(replace: Callable[..., None]) -> None:
-    original = messages.check_append
+    original = validation.check_append
 
     def check(log: ShardLog, message: list[Any], *rest: Any) -> None:
         *head, _, _, sent, entries = message
@@ -635,15 +635,15 @@ def runs_before_first_entry(replace: Callable[..., None]) -> None:
 @mutation("reads see what was run and is not committed", **_SMALL, **_BUSY, kinds=("group", "long"), keys=1)
 def reads_what_was_run(replace: Callable[..., None]) -> None:
     run_all, read = Executor.run, Machine.read
-    newest: WeakKeyDictionary[Machine, tuple[int, Any]] = WeakKeyDictionary()
+    newest: WeakKeyDictionary[Executor, tuple[int, Any]] = WeakKeyDictionary()
 
     def remember(self: Executor, *args: Any, **options: Any) -> Any:
         ran = run_all(self, *args, **options)
-        newest[self._machine] = self._machine.applied, ran.changes.batch
+        newest[self] = self._db.engine.applied, ran.changes.batch
         return ran
 
     def read_early(self: Machine, args: list[bytes]) -> Any:
-        applied, batch = newest.get(self, (-1, None))
+        applied, batch = newest.get(self._executor, (-1, None))
         if applied == self.applied:
             self.db._batch = self.db._source = batch
         try:
@@ -688,7 +688,7 @@ def no_entry_for_nothing(replace: Callable[..., None]) -> None:
 
     def run_batches(self: Leading, now_ms: int, batches: list[ClientBatch]) -> Any:
         ran = original(self, now_ms, batches)
-        if ran is None or len(ran.changes.batch) or not self._proposer.has_lease:
+        if ran is None or len(ran.changes.batch) or not self._reads._leadership.has_lease:
             return ran
         for batch in batches:
             self._outcomes.settle(batch, batch.replies)

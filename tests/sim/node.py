@@ -401,7 +401,7 @@ class SimNode:
         for proposer in self.core.proposers:
             outcomes = proposer.outcomes
             open_ones = {
-                "gathered": proposer.callers,
+                "gathered": proposer.batcher.callers,
                 "queued": outcomes.queue,
                 "forwarded": outcomes.forwards,
                 "proposed": outcomes.proposals,

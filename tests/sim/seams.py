@@ -236,7 +236,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
             self.seen = dict(world.watch.applied_max)
 
     def answer(self: Reads, read: SimRead, machine: Any) -> bool:
-        world.watch.read_served(self._proposer.shard, self._proposer.group.applied, read.seen)
+        world.watch.read_served(self._leadership.shard, self._leadership._group.applied, read.seen)
         return answer_read(self, read, machine)
 
     answer_read = Reads._answer

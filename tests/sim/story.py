@@ -11,12 +11,12 @@ from typing import Any
 
 from respkv.fileio.checksum import crc32
 from respkv.raft import messages as raft
-from respkv.shard import handle
+from respkv.shard.protocol import messages as shard
 
 EVENTS_KEPT = 3000
 _KINDS = {
     value: name
-    for module in (raft, handle)
+    for module in (raft, shard)
     for name, value in vars(module).items()
     if name.isupper() and isinstance(value, int) and not name.startswith("_") and value <= 60
     if (module is raft and name != "REPLICA_KIND_MAX") or name in {"FORWARD", "FORWARDED", "READ", "READ_DONE"}

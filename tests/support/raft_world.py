@@ -659,9 +659,9 @@ def writes(
     proposer = node.proposer
     assert proposer is not None
     if plain:
-        proposer.join(client)
+        proposer.batcher.join(client)
         for key in ids:
-            proposer.put(0, key, b"v")
+            proposer.batcher.put(0, key, b"v")
     else:
         for token, name in enumerate(ids):
             proposer.write(client, token, [b"ADD", name])

@@ -57,7 +57,7 @@ def idle(world: World) -> None:
         assert proposer is not None
         assert proposer.pending_bytes == 0
         outcomes = proposer.outcomes
-        open_writes = (proposer.callers, outcomes.queue, outcomes.forwards, outcomes.proposals)
+        open_writes = (proposer.batcher.callers, outcomes.queue, outcomes.forwards, outcomes.proposals)
         open_reads = (proposer.reads, proposer.reads.asked)
         assert not any(open_writes)
         assert not any(open_reads)

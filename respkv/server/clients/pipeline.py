@@ -363,14 +363,14 @@ class Runner:
         if not is_plain:
             proposer.write_all(waiter, places, commands)
             return
-        if proposer.caller is not waiter:
-            proposer.join(waiter)
+        if proposer.batcher.caller is not waiter:
+            proposer.batcher.join(waiter)
         _, keys, values = zip(*commands, strict=True)
-        proposer.slots += map(bucket_of, keys)
-        proposer.keys += keys
-        proposer.values += values
+        proposer.batcher.slots += map(bucket_of, keys)
+        proposer.batcher.keys += keys
+        proposer.batcher.values += values
         for place in places:
-            waiter.replies[place] = proposer.ok
+            waiter.replies[place] = proposer.batcher.ok
 
     def _join_all(self, burst: Burst, commands: list[list[bytes]]) -> bool:
         """Has all commands of a burst join their shards' next batches if they are writes with one key each, column by

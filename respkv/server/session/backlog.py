@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from respkv.reply_limit import size_of
 from respkv.server.session.bursts import undelivered_bytes
-from respkv.shard.state.reply_budget import Backlog
+from respkv.shard.pipeline.backlog import Backlog
 
 if TYPE_CHECKING:
     from respkv.cluster.peers import Peers

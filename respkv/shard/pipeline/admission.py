@@ -7,38 +7,24 @@ A full `maxmemory` refuses commands that add data; a disk refuses more kinds the
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Literal
 
-from respkv.commands.core.table import COMMANDS, Growth
+from respkv.commands.core.table import Growth
 from respkv.reply import RespError
 from respkv.shard.pipeline.batcher import ClientBatch, Sink
-from respkv.shard.protocol.operations import unwrapped
+from respkv.shard.protocol.operations import growth_of
 from respkv.shard.protocol.runs import Ops, Run
-from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, transaction_of
-from respkv.shard.state.wait_queues import WITHDRAW_OP
+from respkv.shard.state.refusal import Refusal
 
+__all__ = ["Refusal", "Resource", "growth_of_runs", "reduce", "strictest"]
 
-class Refusal(NamedTuple):
-    """`error` answers every command whose growth is `least` or more."""
-
-    error: RespError
-    least: Growth
+Resource = Literal["disk", "files", "memory", "shard"]
+"""What can cause writes to be refused. "shard" means that a script keeps the shard busy."""
 
 
 def strictest(refusals: Iterable[Refusal | None]) -> Refusal | None:
     """The one that refuses most; of equals the first."""
     return min(filter(None, refusals), key=lambda refusal: refusal.least, default=None)
-
-
-def growth_of(args: list[bytes]) -> Growth:
-    """Of a command as a batch holds it. A transaction grows as its worst command does."""
-    args = unwrapped(args)
-    if args[0] == EXEC_OP:
-        return max(map(growth_of, transaction_of(args).commands), default=Growth.NONE)
-    spec = COMMANDS.get(args[0])
-    if spec is not None:
-        return spec.growth
-    return Growth.NONE if args[0] in (WATCH_OP, WITHDRAW_OP) else Growth.FEW_BYTES  # removals, and the few users
 
 
 def growth_of_runs(runs: Iterable[Run]) -> Growth:
@@ -75,5 +61,5 @@ def reduce(batch: ClientBatch, error: RespError) -> bool:
     if worst is Growth.ADDS:  # as plain SETs do
         for caller in batch.callers:
             caller.fail(batch.ok, error)
-    batch.runs, batch.encoded_runs, batch.body, batch.sinks = runs, runs.copy(), [], sinks
+    batch.runs, batch.body, batch.sinks = runs, [], sinks
     return True

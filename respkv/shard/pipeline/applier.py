@@ -8,8 +8,9 @@ from respkv.shard.pipeline.blocked import Blocked
 from respkv.shard.pipeline.inflight import Outcomes, Proposal
 from respkv.shard.protocol.entry import Entry, columns_of, decode_entry, is_entry
 from respkv.shard.protocol.large_values import LongApply, Offload
+from respkv.shard.protocol.legacy import is_old
 from respkv.shard.state import legacy
-from respkv.shard.state.machine import Machine
+from respkv.shard.state.local import LocalState
 
 DECODED_MAX = 16  # entries kept in the form decoded for validation, until they are applied
 
@@ -20,7 +21,7 @@ class Applying:
     def __init__(
         self,
         node: str,
-        machine: Machine | None,
+        state: LocalState,
         outcomes: Outcomes,
         blocked: Blocked,
         *,
@@ -28,7 +29,7 @@ class Applying:
         offload: Offload,
         fatal: Callable[[BaseException], None],
     ) -> None:
-        self.machine = machine
+        self._state = state
         self._node = node
         self._outcomes = outcomes
         self._blocked = blocked
@@ -45,7 +46,7 @@ class Applying:
 
     def apply(self, index: int, term: int, command: bytes) -> None:
         """Called by the group for each committed entry. What escapes is fatal to the node."""
-        machine = self.machine
+        machine = self._state.writer
         assert machine is not None
         proposal = self._outcomes.proposal_at(index, term)
         foreseen = self._decoded.pop(index, None)
@@ -66,9 +67,9 @@ class Applying:
 
     def apply_long(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
         """As `apply`, for a long entry: writes a slice of it and tells whether that was the last."""
-        machine = self.machine
+        machine = self._state.writer
         assert machine is not None
-        if legacy.is_old(head):
+        if is_old(head):
             if not self._long_apply.advance(lambda: legacy.apply_in_slices(machine, index, term, head, body)):
                 return False
         else:
@@ -101,7 +102,7 @@ class Applying:
         if term > self._term:
             self._term = term
             self._outcomes.resolve_older(term)
-            if self._blocked and self.machine is not None:
+            if self._blocked and self._state.writer is not None:
                 self._blocked.ask_again()
 
     def let_go(self) -> None:

@@ -1,6 +1,6 @@
 """Batches: what clients write to one shard, gathered until it is proposed or forwarded as one.
 
-A `Caller` waits for replies, a `ClientBatch` carries commands of several callers to one outcome, and `Gathering`
+A `Caller` waits for replies, a `ClientBatch` carries commands of several callers to one outcome, and `Batcher`
 collects the next one.
 """
 
@@ -10,8 +10,6 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from itertools import repeat
 from typing import Any
-
-from msgspec import Raw
 
 from respkv.reply import Reply, RespError
 from respkv.shard.protocol.large_values import LONG_BYTES, split_columns
@@ -103,7 +101,6 @@ class ClientBatch:
     ok: bytes  # the object that stands for the replies of plain SETs
     deadline: float  # loop time at which it fails if it has no outcome
     size: int  # in bytes
-    encoded_runs: list[Any] = field(init=False)  # `runs`, of which those that came encoded are so still
     body: list[bytes] = field(
         default_factory=list
     )  # the parts of its long values (`respkv.shard.protocol.large_values`)
@@ -119,9 +116,6 @@ class ClientBatch:
     only_target_knows: bool = False  # whether it was applied: this node's log will not tell
     must_not_retry: bool = False  # a later batch may have been applied since
     leaders_lost: int = 0  # so many that had it, without applying it
-
-    def __post_init__(self) -> None:
-        self.encoded_runs = self.runs.copy()
 
     @property
     def is_plain(self) -> bool:
@@ -149,7 +143,6 @@ class ClientBatch:
         for caller in self.callers:  # each waits for both
             caller.pending += 1
         self.runs, self.sinks, self.size = [Ops(commands[:count])], self.sinks[:count], 0
-        self.encoded_runs = self.runs.copy()
         return rest
 
     def applied(self, replies: list[Any]) -> None:
@@ -180,25 +173,27 @@ def replace_command(batches: list[ClientBatch], position: int, args: list[bytes]
             position -= len(run.commands)
 
 
-class Gathering:
+class Batcher:
     """Collects what this node's clients write to the shard, in order. The base of `Proposer`.
 
     Plain SETs become columns: after `join`, add them with `put`, or many at once to `slots`, `keys` and `values`.
     Their reply is the object `ok` until the batch has its outcome. Everything else goes through `write`.
     """
 
-    def __init__(self, now: Callable[[], float]) -> None:
+    def __init__(
+        self, now: Callable[[], float], on_first_write: Callable[[], None] = lambda: None, owner: object = None
+    ) -> None:
+        self.owner = owner
+        self._on_first_write = on_first_write
         self.ok = bytes(bytearray(b"+OK\r\n"))  # an object of its own, compared by identity
         self.slots: list[int] = []
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
         self.caller: Caller | None = None  # the last one that has joined
         self.timeout_s = 5.0
-        self.command_counts = [0, 0]  # commands of this node's clients of the standalone and of the cluster view
         self.size = 0  # of what was gathered, in bytes
         self.now = now
         self._runs: list[Run] = []
-        self._encoded: dict[int, Raw] = {}  # runs that came encoded, by their place in `_runs`
         self._ops: list[list[bytes]] | None = None  # the commands of the last run, if more may be added to it
         self._sinks: list[Sink] = []
         self.callers: list[Caller] = []  # a caller may be there several times
@@ -215,14 +210,9 @@ class Gathering:
         """Whether anything but plain SETs has been gathered."""
         return bool(self._sinks)
 
-    @property
-    def pending_bytes(self) -> int:
-        """Of all that has no outcome yet."""
-        return self.size
-
-    def begun(self) -> None:
-        """The first caller has joined."""
-        raise NotImplementedError
+    def is_overdue(self, now: float) -> bool:
+        """Whether the open batch has waited for the whole timeout."""
+        return bool(self.callers) and self._since + self.timeout_s <= now
 
     def keep_gathering(self) -> None:
         """What was gathered may wait as if it had just come."""
@@ -234,35 +224,20 @@ class Gathering:
 
     def join(self, caller: Caller) -> None:
         """`caller` is about to write; it will hear of the batch's outcome."""
-        self._begin()
-        self.caller = caller
-        caller.pending += 1
-        caller.proposers.append(self)
-        self.callers.append(caller)
-        self.size += caller.size
-
-    def _begin(self) -> None:
         if not self.callers:
             self._since = self.now()
-            self.begun()
+            self._on_first_write()
+        self.caller = caller
+        caller.pending += 1
+        caller.proposers.append(self.owner)
+        self.callers.append(caller)
+        self.size += caller.size
 
     def put(self, slot: int, key: bytes, value: bytes) -> None:
         """Adds a plain SET of the caller that has joined last."""
         self.slots.append(slot)
         self.keys.append(key)
         self.values.append(value)
-
-    def put_encoded(self, callers: list[Caller], puts: Puts, encoded: Raw) -> None:
-        """Adds plain SETs that came as one run, `puts`, and `encoded`. The callers count them as `pending` already."""
-        self._begin()
-        self.caller = None
-        self.callers += callers
-        self.size += sum([caller.size for caller in callers])
-        if self.keys:
-            self._close_puts()
-        self._ops = None
-        self._encoded[len(self._runs)] = encoded
-        self._runs.append(puts)
 
     def write(self, caller: Caller, token: int, args: list[bytes]) -> None:
         """Adds a command, whose reply goes to `caller.put(token, ...)`. `args[0]` is upper case."""
@@ -298,9 +273,6 @@ class Gathering:
         if self.keys:
             self._close_puts()
         batch = self.batch(self._runs, self._sinks, self.callers, self._body, self.size, self._since)
-        for place, encoded in self._encoded.items():
-            batch.encoded_runs[place] = encoded
-        self._encoded = {}
         self._runs, self._sinks, self.callers, self._ops, self._body = [], [], [], None, []
         self.size, self.caller = 0, None
         return batch

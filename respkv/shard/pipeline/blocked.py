@@ -15,20 +15,18 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from respkv import errors
 from respkv.commands.core.waiting import gives_back
 from respkv.reply import Reply, RespError
-from respkv.shard.pipeline.batcher import Caller
+from respkv.shard.pipeline.batcher import Batcher, Caller
+from respkv.shard.protocol.blocking import UNKNOWN, WAITING, Block, Withdraw
 from respkv.shard.protocol.entry import Origin, decode_replies, encode_replies
-from respkv.shard.protocol.messages import SERVED
+from respkv.shard.protocol.messages import ClientServed, Send
 from respkv.shard.protocol.runs import command_of, sent_alike
-from respkv.shard.state.wait_queues import BLOCK_OP, UNKNOWN, WAITING, WITHDRAW_OP
-
-if TYPE_CHECKING:
-    from respkv.shard.handle import Proposer
-    from respkv.shard.state.executor import Result
+from respkv.shard.state.executor import Result
+from respkv.shard.state.local import LocalState
 
 ASK_EVERY_S: Final = 5.0
 
@@ -92,8 +90,11 @@ class _Question(Caller):
 class Blocked:
     """Those who wait for keys of `proposer`'s shard, on `node`."""
 
-    def __init__(self, proposer: Proposer, node: str) -> None:
-        self._proposer = proposer
+    def __init__(self, shard: int, node: str, batcher: Batcher, state: LocalState, *, send: Send) -> None:
+        self._shard = shard
+        self._batcher = batcher
+        self._state = state
+        self._send = send
         self._node = node
         self._clients: dict[int, BlockedClient] = {}
         self._number = random.getrandbits(48)  # of no earlier life of this node
@@ -132,17 +133,17 @@ class Blocked:
 
     def _ask(self, blocked: BlockedClient) -> None:
         changes = self._changes
-        numbers = [b"%d" % number for number in (blocked.number, blocked.arrived_ms, self._known(blocked))]
         question = _Question(
             blocked.client,
             lambda reply: self._on_asked(blocked, reply, is_late=changes != self._changes),
             lambda error: self._on_not_asked(blocked, error),
         )
-        self._proposer.write(question, 0, [BLOCK_OP, self._node.encode(), *numbers, *blocked.command])
+        block = Block(self._node, blocked.number, blocked.arrived_ms, self._known(blocked), blocked.command)
+        self._batcher.write(question, 0, block.encode())
 
     def _known(self, blocked: BlockedClient) -> int:
         """The last entry of which this node knows whether it has served the client."""
-        machine = self._proposer.machine
+        machine = self._state.reader
         if machine is None or not machine.lines.known_from <= blocked.known <= machine.applied:
             return blocked.known
         return machine.applied
@@ -173,8 +174,7 @@ class Blocked:
             lambda reply: self._on_withdrawn(blocked, reply),
             lambda error: self._on_not_withdrawn(blocked, error),
         )
-        numbers = [b"%d" % number for number in (blocked.number, self._known(blocked))]
-        self._proposer.write(question, 0, [WITHDRAW_OP, self._node.encode(), *numbers])
+        self._batcher.write(question, 0, Withdraw(self._node, blocked.number, self._known(blocked)).encode())
 
     def _on_withdrawn(self, blocked: BlockedClient, reply: Any) -> None:
         if reply is None:
@@ -186,7 +186,7 @@ class Blocked:
 
     def _learns(self, blocked: BlockedClient, ask: Callable[[BlockedClient], None]) -> bool:
         """Asks anew if this node's own log will tell what a leader does not know."""
-        machine = self._proposer.machine
+        machine = self._state.reader
         if machine is None or self._known(blocked) < machine.applied:
             return False
         ask(blocked)
@@ -236,24 +236,23 @@ class Blocked:
             elif error.text.startswith("CLUSTERDOWN "):
                 self._give_back(command)
 
-        self._proposer.write(_Question(None, lambda _reply: None, on_failure), 0, command)
+        self._batcher.write(_Question(None, lambda _reply: None, on_failure), 0, command)
 
     def applied(self, result: Result | None) -> None:
         """An entry of this leader is applied: tells clients who had waited what it has served them."""
-        proposer = self._proposer
-        if result is None or proposer.machine is None:
+        machine = self._state.reader
+        if result is None or machine is None:
             return
-        machine = proposer.machine
         for (node, number), reply in result.served:
             machine.lines.note(machine.applied, (node, number), encode_replies([reply]))
             if node == self._node:
                 self.served(number, reply)
             else:
-                proposer.send(node, (SERVED, proposer.shard, number, reply))
+                self._send(node, ClientServed(self._shard, number, reply).wire())
 
     def noted(self, origin: Origin) -> None:
         """Another leader's entry has served a client who had waited."""
-        machine = self._proposer.machine
+        machine = self._state.reader
         assert machine is not None
         machine.lines.note(machine.applied, (origin.node, -origin.request), origin.replies)
         if origin.node == self._node:

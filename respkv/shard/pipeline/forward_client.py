@@ -8,20 +8,27 @@ is refused in any other: after a refusal no later batch of the same term can ove
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
-from typing import Any
 
 from respkv import errors
 from respkv.cluster.frames import Parts
 from respkv.commands.core.table import Growth
 from respkv.reply import RespError
 from respkv.shard.pipeline.admission import growth_of_runs, reduce
-from respkv.shard.pipeline.batcher import ClientBatch, Gathering
+from respkv.shard.pipeline.batcher import Batcher, ClientBatch
 from respkv.shard.pipeline.inflight import Outcomes
 from respkv.shard.pipeline.leader_hint import Leadership
 from respkv.shard.pipeline.reads import Reads
 from respkv.shard.protocol.large_values import hand_out
-from respkv.shard.protocol.messages import APPLIED, FORWARD, FORWARD_LONG, REFUSED, require_count
+from respkv.shard.protocol.messages import (
+    APPLIED,
+    REFUSED,
+    Delayed,
+    Forward,
+    ForwardLarge,
+    ForwardResponse,
+    Send,
+    require_count,
+)
 from respkv.shard.protocol.runs import encode_runs
 from respkv.shard.state.scripts import runs_scripts
 
@@ -34,15 +41,15 @@ class Forwarding:
     def __init__(
         self,
         shard: int,
-        gathering: Gathering,
+        batcher: Batcher,
         outcomes: Outcomes,
         reads: Reads,
         leadership: Leadership,
         *,
-        send: Callable[[str, Any], bool],
+        send: Send,
     ) -> None:
         self._shard = shard
-        self._gathering = gathering
+        self._batcher = batcher
         self._outcomes = outcomes
         self._reads = reads
         self._leadership = leadership
@@ -56,7 +63,7 @@ class Forwarding:
         if leader is None or leader[0] == node:
             return
         name, term = leader
-        while (self._gathering.callers or self._outcomes.queue) and self._may_forward(term):
+        while (self._batcher.callers or self._outcomes.queue) and self._may_forward(term):
             if not self._forward_batch(name, term):
                 return
         if self._reads:
@@ -69,19 +76,18 @@ class Forwarding:
         under_way = sum([batch.holds_up for batch in self._outcomes.forwards.values()])
         if under_way and self._leader_is_full:
             return False
-        return self._outcomes.have_room(term, under_way, self._gathering.size)
+        return self._outcomes.have_room(term, under_way, self._batcher.size)
 
     def _forward_batch(self, name: str, term: int) -> bool:
         outcomes = self._outcomes
-        outcomes.close(self._gathering)
+        outcomes.close(self._batcher)
         batch = outcomes.queue[0]
         self._send_few_scripts(batch)
         self._reads.join_those_of(batch)
         self._request += 1
-        message: tuple[Any, ...] = (FORWARD, self._shard, self._request, term, encode_runs(batch.encoded_runs))
-        if batch.body:
-            message = (FORWARD_LONG, *message[1:], Parts(batch.body))
-        if not self._send(name, message):
+        fields = self._shard, self._request, term, encode_runs(batch.runs)
+        message = ForwardLarge(*fields, Parts(batch.body)) if batch.body else Forward(*fields)
+        if not self._send(name, message.wire()):
             self._leadership.no_leader_at(name)
             return False
         del outcomes.queue[0]
@@ -96,14 +102,14 @@ class Forwarding:
             commands = [args for run in batch.runs for args in run.commands]
             places = [place for place, args in enumerate(commands) if runs_scripts(args)]
             if len(places) > SCRIPTS_MAX:
-                deadline = batch.deadline + self._gathering.timeout_s
+                deadline = batch.deadline + self._batcher.timeout_s
                 self._outcomes.queue.insert(1, batch.cut(places[SCRIPTS_MAX], deadline))
 
-    def on_forwarded(self, request: int, status: int, content: Any, parts: list[bytes] | None = None) -> None:
-        """The answer to `request`. Raises BadMessage: nothing has changed."""
-        outcomes = self._outcomes
-        if parts:
-            hand_out(content, parts)
+    def on_forwarded(self, response: ForwardResponse) -> None:
+        """Handles the leader's response. Raises BadMessage, without changing anything, if it is invalid."""
+        outcomes, request, status, content = self._outcomes, response.request, response.status, response.content
+        if response.parts:
+            hand_out(content, response.parts)
         batch = outcomes.forwards.get(request)
         if batch is None:
             return
@@ -122,11 +128,11 @@ class Forwarding:
         else:
             self._on_failed(batch, content)
 
-    def on_later(self, request: int, value_bytes: int) -> None:
+    def on_later(self, delayed: Delayed) -> None:
         """The answer takes its time."""
-        batch = self._outcomes.forwards.get(request)
+        batch = self._outcomes.forwards.get(delayed.request)
         if batch is not None:
-            batch.deadline = self._gathering.later(batch.deadline, value_bytes)
+            batch.deadline = self._batcher.later(batch.deadline, delayed.value_bytes)
             batch.takes_long = True
 
     def _on_failed(self, batch: ClientBatch, error: RespError) -> None:

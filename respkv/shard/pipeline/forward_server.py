@@ -4,42 +4,57 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Literal
+from collections.abc import Mapping
+from typing import Any, Literal, NamedTuple
 
 from respkv.cluster.frames import Parts
 from respkv.cluster.slots import slot_of
 from respkv.reply import LongBulk, RespError
 from respkv.reply_limit import SCALARS, backlog_full, is_large, overflows, size_of
-from respkv.shard.pipeline.admission import growth_of_runs, strictest
-from respkv.shard.pipeline.batcher import LONG_BYTES_PER_S, Caller, Sink, finish
+from respkv.shard.pipeline.admission import Refusal, Resource, growth_of_runs, strictest
+from respkv.shard.pipeline.batcher import LONG_BYTES_PER_S, Batcher, Caller, Sink, finish
+from respkv.shard.pipeline.hooks import ServerHooks
+from respkv.shard.pipeline.inflight import Outcomes
+from respkv.shard.pipeline.leader_hint import Leadership
+from respkv.shard.pipeline.reads import Reads
 from respkv.shard.protocol.messages import (
     APPLIED,
     FAILED,
-    FORWARDED,
-    LATER,
-    READ_DONE,
     REFUSED,
-    check_commands,
-    checked_runs,
+    Delayed,
+    Forward,
+    ForwardLarge,
+    ForwardResponse,
+    ReadRequest,
+    ReadResponse,
+    Response,
+    Send,
 )
 from respkv.shard.protocol.operations import can_read
 from respkv.shard.protocol.runs import Ops, count_commands, count_ops
+from respkv.shard.protocol.validation import check_commands, checked_runs
+from respkv.shard.state.local import LocalState
 from respkv.storage.errors import Damaged
 
-if TYPE_CHECKING:
-    from respkv.shard.handle import Proposer
-
 REPLY_BYTES_MAX = 4 << 20  # a message of replies to forwarded reads ends when it has more
+
+
+class Responder(NamedTuple):
+    """What a `Forwarded` needs in order to respond to its node."""
+
+    leadership: Leadership
+    hooks: ServerHooks
+    send: Send
 
 
 class Forwarded(Caller):
     """Another node's batch or reads, answered by one message. Reads that fail are refused, so that it asks again."""
 
-    __slots__ = ("_kind", "_peer", "_proposer", "_request", "_values", "commands", "failed", "value_bytes")
+    __slots__ = ("_kind", "_peer", "_request", "_responder", "_values", "commands", "failed", "value_bytes")
 
-    def __init__(self, proposer: Proposer, peer: str, kind: int, request: int, count: int) -> None:
+    def __init__(self, responder: Responder, peer: str, kind: type[Response], request: int, count: int) -> None:
         super().__init__()
-        self._proposer = proposer
+        self._responder = responder
         self._peer = peer
         self._kind = kind
         self._request = request
@@ -61,10 +76,10 @@ class Forwarded(Caller):
         self._values[token] = value
 
     def _is_read(self, token: int) -> bool:
-        return self._kind == READ_DONE or can_read(self.commands[token])
+        return self._kind is ReadResponse or can_read(self.commands[token])
 
     def _undelivered_bytes(self) -> int:
-        return self.value_bytes + self._proposer.backlog.undelivered_bytes(self._peer)
+        return self.value_bytes + self._responder.hooks.backlog.undelivered_bytes(self._peer)
 
     @property
     def count(self) -> int:
@@ -86,7 +101,8 @@ class Forwarded(Caller):
         self._tell_later(LONG_BYTES_PER_S)
 
     def _tell_later(self, value_bytes: int) -> None:
-        self._proposer.send(self._peer, (LATER, self._proposer.shard, self._request, value_bytes))
+        leadership, _, send = self._responder
+        send(self._peer, Delayed(leadership.shard, self._request, value_bytes).wire())
 
     def _cut_at_overflow(self) -> None:
         """Leaves out the reads that did not fit beside earlier ones, so that their node asks for them again."""
@@ -97,83 +113,99 @@ class Forwarded(Caller):
                 return
 
     def done(self) -> None:
-        if self._kind == READ_DONE and RespError in map(type, self._values):
+        if self._kind is ReadResponse and RespError in map(type, self._values):
             self._cut_at_overflow()
-        parts: Parts | None = None
-        status: int = APPLIED
-        content: Any = self._values
+        leadership, _, send = self._responder
+        shard, request, values = leadership.shard, self._request, self._values
         if self.failed is None:
-            parts = Parts(part for value in content if isinstance(value, LongBulk) for part in value.parts)
-        elif self._kind == READ_DONE:
-            status, content = REFUSED, self._proposer.leader()
+            parts = Parts(part for value in values if isinstance(value, LongBulk) for part in value.parts)
+            response = self._kind(shard, request, APPLIED, values, parts)
+        elif self._kind is ReadResponse:
+            response = self._kind(shard, request, REFUSED, leadership.leader())
         else:
-            status, content = FAILED, self.failed
-        message = (self._kind, self._proposer.shard, self._request, status, content)
-        self._proposer.send(self._peer, (*message, parts) if parts else message)
+            response = self._kind(shard, request, FAILED, self.failed)
+        send(self._peer, response.wire())
 
 
 class Requests:
-    """Takes them for `proposer`. `counts`: how many commands each node has sent."""
+    """Accepts the requests that other nodes forward for one shard. `counts` has the number of commands per node."""
 
-    def __init__(self, proposer: Proposer) -> None:
+    def __init__(
+        self,
+        batcher: Batcher,
+        outcomes: Outcomes,
+        reads: Reads,
+        state: LocalState,
+        responder: Responder,
+        refusals: Mapping[Resource, Refusal | None],
+    ) -> None:
         self.counts: Counter[str] = Counter()
-        self._proposer = proposer
+        self._batcher = batcher
+        self._outcomes = outcomes
+        self._reads = reads
+        self._state = state
+        self._responder = responder
+        self._leadership, _, self._send = responder
+        self._refusals = refusals
 
-    def on_forward(self, peer: str, request: int, term: int, encoded: bytes, body: list[bytes] | None = None) -> None:
-        """A batch. Raises BadMessage: nothing has changed."""
-        proposer = self._proposer
-        if not proposer.leadership.leads_in(term):
-            proposer.send(peer, (FORWARDED, proposer.shard, request, REFUSED, proposer.leader()))
+    def on_forward(self, peer: str, message: Forward) -> None:
+        """Queues a forwarded batch. Raises BadMessage, without changing anything, if it is invalid."""
+        batcher, machine, request = self._batcher, self._state.reader, message.request
+        if not self._leadership.leads_in(message.term):
+            leader = self._leadership.leader()
+            self._send(peer, ForwardResponse(self._leadership.shard, request, REFUSED, leader).wire())
             return
-        assert proposer.machine is not None
-        runs = checked_runs(encoded, body or [], proposer.machine.can_run)
+        assert machine is not None
+        body = message.body if isinstance(message, ForwardLarge) else []
+        runs = checked_runs(message.runs, body, machine.can_run)
         # The forwarding node checks `maxmemory` itself. All other limits are known only here.
-        refusal = strictest(refusal for resource, refusal in proposer.refusals.items() if resource != "memory")
+        refusal = strictest(refusal for resource, refusal in self._refusals.items() if resource != "memory")
         if refusal is not None and growth_of_runs(runs) >= refusal.least:
-            proposer.send(peer, (FORWARDED, proposer.shard, request, FAILED, refusal.error))
+            self._send(peer, ForwardResponse(self._leadership.shard, request, FAILED, refusal.error).wire())
             return
         self.counts[peer] += count_commands(runs)
-        count, size = count_ops(runs), len(encoded) + sum(map(len, body or ()))
-        caller = Forwarded(proposer, peer, FORWARDED, request, count)
+        count, size = count_ops(runs), len(message.runs) + sum(map(len, body))
+        caller = Forwarded(self._responder, peer, ForwardResponse, request, count)
         caller.commands = [args for run in runs if isinstance(run, Ops) for args in run.commands]
         caller.pending = 1
         sinks: list[Sink] = [(caller, token) for token in range(count)]
-        batch = proposer.batch(runs, sinks, [caller], body or [], size, proposer.now())
-        batch.origin, batch.request = peer, request
-        batch.term = proposer.group.term if proposer.group is not None else -1
-        proposer.outcomes.close(proposer)
-        proposer.outcomes.add(batch)
+        batch = batcher.batch(runs, sinks, [caller], body, size, batcher.now())
+        batch.origin, batch.request, batch.term = peer, request, self._leadership.term
+        self._outcomes.close(batcher)
+        self._outcomes.add(batch)
 
-    def on_read(self, peer: str, request: int, term: int, commands: list[list[bytes]]) -> None:
-        """Reads. Raises BadMessage: nothing has changed."""
-        proposer = self._proposer
-        if not proposer.leadership.leads_in(term):
-            proposer.send(peer, (READ_DONE, proposer.shard, request, REFUSED, proposer.leader()))
+    def on_read(self, peer: str, message: ReadRequest) -> None:
+        """Serves forwarded reads. Raises BadMessage, without changing anything, if they are invalid."""
+        leadership, machine, commands = self._leadership, self._state.reader, message.commands
+        if not leadership.leads_in(message.term):
+            self._send(peer, ReadResponse(leadership.shard, message.request, REFUSED, leadership.leader()).wire())
             return
-        assert proposer.machine is not None
-        check_commands(commands, proposer.machine.can_read)
-        caller = Forwarded(proposer, peer, READ_DONE, request, len(commands))
+        assert machine is not None
+        check_commands(commands, machine.can_read)
+        caller = Forwarded(self._responder, peer, ReadResponse, message.request, len(commands))
         caller.pending = 1
         for token, args in enumerate(commands):
             if caller.value_bytes > REPLY_BYTES_MAX:
                 caller.cut(token)
                 break
-            if proposer in caller.proposers:  # one before it is in doubt and waits for an entry
-                proposer.write(caller, token, args)
+            if caller.proposers:  # an earlier read needs a log entry, and this one must not overtake it
+                self._batcher.write(caller, token, args)
             elif (value := self._plain_value(args)) is not False:
                 caller.put(token, value)
             else:
-                proposer.read(caller, token, args)
+                self._reads.add(caller, token, args)
         self.counts[peer] += caller.count
         finish(caller)
 
     def _plain_value(self, args: list[bytes]) -> bytes | Literal[False] | None:
-        """The value for a plain GET; False if it has to go through `read`."""
-        proposer, machine = self._proposer, self._proposer.machine
-        if machine is None or machine.db.observer is not None or not proposer.serves_reads or args[0] != b"GET":
+        """Returns the value for a plain GET, or False if the command has to take the slow path."""
+        machine = self._state.reader
+        if machine is None or machine.db.observer is not None or args[0] != b"GET":
+            return False
+        if self._reads.waiting or not self._leadership.has_lease:
             return False
         try:
-            value = proposer.get_plain(slot_of(args[1]), args[1])
+            value = self._state.get_plain(slot_of(args[1]), args[1])
         except Damaged:
             return False
         if value is not False:

@@ -15,10 +15,10 @@ from typing import Any
 from respkv import errors
 from respkv.cluster.topology import Shard
 from respkv.reply import RespError
-from respkv.shard.pipeline.batcher import ClientBatch, Gathering
+from respkv.shard.pipeline.batcher import Batcher, ClientBatch
 from respkv.shard.pipeline.leader_hint import Leadership
 from respkv.shard.protocol.entry import decode_replies
-from respkv.shard.protocol.messages import FORWARDED, REFUSED
+from respkv.shard.protocol.messages import REFUSED, ForwardResponse, Send
 from respkv.shard.protocol.operations import REFUSED_OP
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.executor import Result
@@ -62,9 +62,7 @@ class Outcomes:
     forwards   by request number: sent to the leader's node
     """
 
-    def __init__(
-        self, shard: Shard, leadership: Leadership, *, send: Callable[[str, Any], bool], wake: Callable[[], None]
-    ) -> None:
+    def __init__(self, shard: Shard, leadership: Leadership, *, send: Send, wake: Callable[[], None]) -> None:
         self.queue: list[ClientBatch] = []
         self.proposals: dict[int, Proposal] = {}
         self.forwards: dict[int, ClientBatch] = {}
@@ -82,10 +80,10 @@ class Outcomes:
         self.pending_bytes += batch.size
         self.queue.append(batch)
 
-    def close(self, gathering: Gathering) -> None:
+    def close(self, batcher: Batcher) -> None:
         """Puts what was gathered there."""
-        if gathering.callers:
-            self.add(gathering.seal())
+        if batcher.callers:
+            self.add(batcher.seal())
 
     @property
     def owes(self) -> bool:
@@ -176,7 +174,8 @@ class Outcomes:
         """Gives a batch back to the node that forwarded it."""
         self.pending_bytes -= batch.size
         if batch.origin is not None:
-            self._send(batch.origin, (FORWARDED, self._shard.id, batch.request, REFUSED, self._leadership.leader()))
+            response = ForwardResponse(self._shard.id, batch.request, REFUSED, self._leadership.leader())
+            self._send(batch.origin, response.wire())
 
     def installed(self) -> None:
         """A snapshot replaced the state, and does not tell which of the batches under way it holds."""

@@ -10,8 +10,8 @@ gather while clients are still sending (`respkv.shard.pipeline.pace`).
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from respkv import errors
 from respkv.commands.core.table import Growth
@@ -19,21 +19,21 @@ from respkv.keyspace.changes import Changes
 from respkv.raft.group import Group
 from respkv.reply import RespError
 from respkv.shard.pipeline.admission import Refusal
-from respkv.shard.pipeline.batcher import LONG_BYTES_PER_S, ClientBatch, replace_command
-from respkv.shard.pipeline.inflight import Proposal
+from respkv.shard.pipeline.backlog import RunBudget
+from respkv.shard.pipeline.batcher import LONG_BYTES_PER_S, Batcher, ClientBatch, replace_command
+from respkv.shard.pipeline.hooks import ServerHooks
+from respkv.shard.pipeline.inflight import Outcomes, Proposal
 from respkv.shard.pipeline.pace import Pace
+from respkv.shard.pipeline.reads import Reads
 from respkv.shard.protocol.entry import Origin, columns_of, encode_entry, encode_replies, written
 from respkv.shard.protocol.large_values import LONG_BYTES, in_pieces
 from respkv.shard.protocol.operations import REFUSED_OP
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.executor import DamagedCommand, EndedCommand, Result
+from respkv.shard.state.local import LocalState
 from respkv.shard.state.machine import Machine
-from respkv.shard.state.reply_budget import RunBudget
 from respkv.storage.batch import Columns
 from respkv.storage.errors import Damaged
-
-if TYPE_CHECKING:
-    from respkv.shard.handle import Proposer
 
 ENTRY_BYTES_MAX = 16 << 20  # an entry is full with so many; one client's read may go beyond it
 PATIENCE_S = 5  # for which a long command, or what is done with its reply, may hold up the loop
@@ -64,13 +64,31 @@ def _may_stop(batches: list[ClientBatch], count: int) -> bool:
 class Leading:
     """What a replica's proposer does while it leads. `proposed`: how many entries there were."""
 
-    def __init__(self, proposer: Proposer, group: Group, pace: Pace) -> None:
+    def __init__(
+        self,
+        group: Group,
+        batcher: Batcher,
+        outcomes: Outcomes,
+        reads: Reads,
+        state: LocalState,
+        *,
+        hooks: ServerHooks,
+        pace: Pace,
+        is_replicated: bool,
+        wake: Callable[[], None],
+        set_busy: Callable[[Refusal | None], None],
+    ) -> None:
         self.proposed = 0
-        self._proposer = proposer
         self._group = group
+        self._batcher = batcher
+        self._outcomes = outcomes
+        self._reads = reads
+        self._state = state
+        self._hooks = hooks
         self._pace = pace
-        self._outcomes = proposer.outcomes
-        self._reads = proposer.reads
+        self._is_replicated = is_replicated
+        self._wake = wake
+        self._set_busy = set_busy
         self._led_in = -1  # the term in which this node leads
         self._answered = 0  # the last entry that was answered and is not applied
         self._is_damaged = False  # a record that the next commands need is damaged here: another node is to lead
@@ -79,7 +97,7 @@ class Leading:
 
     def pump(self) -> bool:
         """Proposes what was gathered, and serves reads, once per loop turn. False if another node leads."""
-        group, proposer, outcomes, reads = self._group, self._proposer, self._outcomes, self._reads
+        group, batcher, outcomes, reads = self._group, self._batcher, self._outcomes, self._reads
         self._follow_role()
         if not group.leader:
             return False
@@ -87,29 +105,29 @@ class Leading:
             reads.serve(group)
             group.feed()
             return True
-        if proposer.callers and not (outcomes.proposals or reads) and self._waits():
+        if batcher.callers and not (outcomes.proposals or reads) and self._waits():
             return True  # there is nothing else to do
         group.move_commit()
         if not self._answer():
             group.apply_committed()
         if reads:
             reads.serve(group)
-        if (proposer.callers or outcomes.queue) and group.transferring is None and self._may_propose():
-            outcomes.close(proposer)
+        if (batcher.callers or outcomes.queue) and group.transferring is None and self._may_propose():
+            outcomes.close(batcher)
             self._propose()
         group.feed()
         return True
 
     @property
     def _machine(self) -> Machine:
-        assert self._proposer.applying.machine is not None
-        return self._proposer.applying.machine
+        assert self._state.writer is not None
+        return self._state.writer
 
     @property
     def _reader(self) -> Machine:
         """The machine that serves reads and has the current settings while a run is suspended."""
-        assert self._proposer.machine is not None
-        return self._proposer.machine
+        assert self._state.reader is not None
+        return self._state.reader
 
     def _follow_role(self) -> None:
         """Lets go of what belongs to an earlier role or term."""
@@ -145,12 +163,12 @@ class Leading:
     @property
     def _has_commands(self) -> bool:
         """Whether anything waits here that has to be run."""
-        return self._proposer.has_commands or any(not batch.is_plain for batch in self._outcomes.queue)
+        return self._batcher.has_commands or any(not batch.is_plain for batch in self._outcomes.queue)
 
     def answer_durable(self) -> None:
         """On a node without others: answers what its disk has got since `pump`, in the same turn."""
         group = self._group
-        if group.leader and not self._proposer.is_replicated:
+        if group.leader and not self._is_replicated:
             group.move_commit()
             if not self._answer():
                 group.apply_committed()
@@ -164,9 +182,9 @@ class Leading:
     def is_idle(self) -> bool:
         """On a node without others: whether nothing waits for another turn."""
         group = self._group
-        if not group.leader or self._proposer.is_replicated or group.appending or self._running:
+        if not group.leader or self._is_replicated or group.appending or self._running:
             return False
-        if self._proposer.callers or self._outcomes.queue or self._reads:
+        if self._batcher.callers or self._outcomes.queue or self._reads:
             return False
         return group.commit == max(group.applied, self._answered)
 
@@ -179,13 +197,13 @@ class Leading:
             group.apply_committed()
         while group.applied < answered:
             group.apply_committed()
-        if answered and (self._proposer.callers or self._outcomes.queue):
-            self._proposer.wake()
+        if answered and (self._batcher.callers or self._outcomes.queue):
+            self._wake()
 
     def _may_propose(self) -> bool:
         group = self._group
         under_way = sum(index > self._answered for index in self._outcomes.proposals)
-        has_room = not group.appending and self._outcomes.have_room(group.term, under_way, self._proposer.size)
+        has_room = not group.appending and self._outcomes.have_room(group.term, under_way, self._batcher.size)
         if not has_room or self._waits():
             return False
         return not (self._has_commands or self._reads) or self._may_run
@@ -197,9 +215,9 @@ class Leading:
 
     def _waits(self) -> bool:
         """Whether what was gathered here is left for the next turn."""
-        if not self._pace.holds or self._outcomes.queue or self._proposer.size >= HELD_BYTES_MAX:
+        if not self._pace.holds or self._outcomes.queue or self._batcher.size >= HELD_BYTES_MAX:
             return False
-        self._proposer.wake()
+        self._wake()
         return True
 
     def _take(self) -> list[ClientBatch]:
@@ -222,21 +240,21 @@ class Leading:
             return
         now_ms = self._machine.stamp_ms()
         if not needs_run:
-            columns = columns_of([run for batch in batches for run in batch.runs])
-            writes = [wire for batch in batches for wire in batch.encoded_runs]
+            writes = [run for batch in batches for run in batch.runs]
+            columns = columns_of(writes)
             index = group.propose(encode_entry(now_ms, self._origins(batches), writes))
             self._proposed(index, now_ms, batches, columns, None)
         elif not self._machine.suspender.begin(partial(self._run_and_propose, now_ms, batches)):
             self._running = batches
-            self._tell_at = self._proposer.now() + TELL_AFTER_S
+            self._tell_at = self._batcher.now() + TELL_AFTER_S
             self._group.elections.ask_patience(PATIENCE_S)
-            self._proposer.read_from(self._machine.reader())
+            self._state.read_from(self._machine.reader())
             self._on_suspended()
 
     def _on_suspended(self) -> None:
         """Shows the script that is running now to SCRIPT KILL and FUNCTION STATS; a run may hold several."""
         self._reader.scripts.running = self._machine.scripts.running
-        self._proposer.wake()
+        self._wake()
 
     def _is_awaited(self, batch: ClientBatch) -> bool:
         """Whether plain SETs write a key for which somebody waits: XREADGROUP is to hear that its stream is gone."""
@@ -255,12 +273,12 @@ class Leading:
             self._machine.discard_run()
             self._machine.db.patches = False
             self._outcomes.queue = batches + self._outcomes.queue
-            self._proposer.wake()
+            self._wake()
             return
         self._proposed(index, now_ms, batches, columns, result)
         if columns is None:  # it goes into the log piece by piece
-            seconds = self._proposer.timeout_s + result.changes.value_bytes / LONG_BYTES_PER_S
-            self._outcomes.postpone(self._proposer.now() + seconds)
+            seconds = self._batcher.timeout_s + result.changes.value_bytes / LONG_BYTES_PER_S
+            self._outcomes.postpone(self._batcher.now() + seconds)
 
     def _proposed(
         self, index: int, now_ms: int, batches: list[ClientBatch], columns: Columns | None, result: Result | None
@@ -276,21 +294,21 @@ class Leading:
             self._on_suspended()
             return False
         self._end_run()
-        self._outcomes.postpone(self._proposer.now() + self._proposer.timeout_s)
+        self._outcomes.postpone(self._batcher.now() + self._batcher.timeout_s)
         return True
 
     def tick(self) -> None:
         """While a run is suspended: whoever waits for it, or behind it, is to be patient, or is refused."""
-        proposer, now = self._proposer, self._proposer.now()
+        batcher, now = self._batcher, self._batcher.now()
         if not self._running:
             return
-        script, busy_s = self._machine.scripts.running, self._reader.scripts.busy_s
+        script, busy_s = self._machine.scripts.running, self._machine.settings.busy_s
         if script is not None and 0 < busy_s <= script.seconds:
-            proposer.refuse("shard", Refusal(script.busy(), Growth.NONE))
-            self._outcomes.close(proposer)
+            self._set_busy(Refusal(script.busy(), Growth.NONE))
+            self._outcomes.close(batcher)
             self._outcomes.fail_queue(script.busy())
-        proposer.keep_gathering()
-        self._outcomes.postpone(now + proposer.timeout_s)
+        batcher.keep_gathering()
+        self._outcomes.postpone(now + batcher.timeout_s)
         if now >= self._tell_at:
             self._tell_at = now + 1
             self._group.elections.ask_patience(PATIENCE_S)
@@ -300,9 +318,8 @@ class Leading:
     def _end_run(self) -> None:
         """The shard's machine is read from again."""
         self._running = []
-        self._machine.take_over(self._reader)
-        self._proposer.read_from(self._machine)
-        self._proposer.refuse("shard", None)
+        self._state.read_from(self._machine)
+        self._set_busy(None)
 
     def abandon_run(self) -> None:
         """The run that is suspended is not to go on here: its commands wait again, for whoever leads."""
@@ -319,7 +336,7 @@ class Leading:
         runs = [run for batch in batches for run in batch.runs]
         body = [memoryview(part) for batch in batches for part in batch.body]
         try:
-            admit = RunBudget(batches, self._proposer.backlog).admit
+            admit = RunBudget(batches, self._hooks.backlog).admit
             result = self._machine.run(now_ms, runs, body, may_stop=partial(_may_stop, batches), admit=admit)
         except DamagedCommand as damaged:
             self._on_damaged(batches, damaged)
@@ -333,10 +350,10 @@ class Leading:
             sinks = [sink for batch in batches for sink in batch.sinks]
             for position, args, seconds in result.slow:
                 caller, token = sinks[position]
-                self._proposer.on_slow(caller.client_of(token), args, seconds)
+                self._hooks.on_slow(caller.client_of(token), args, seconds)
         for flush in result.script_flushes:
             caller, token = [sink for batch in batches for sink in batch.sinks][flush.position]
-            self._proposer.on_script_flush(caller.client_of(token), flush)
+            self._hooks.on_script_flush(caller.client_of(token), flush)
         self._leave_rest(batches, len(result.replies))
         if self._running:  # it took long, and so may its replies
             sinks, check = [sink for batch in batches for sink in batch.sinks], self._machine.suspender.check
@@ -359,15 +376,15 @@ class Leading:
         rest = batches[at + 1 :]
         del batches[at + 1 :]
         if count < len(batches[at].sinks):
-            rest.insert(0, batches[at].cut(count, self._proposer.now() + self._proposer.timeout_s))
+            rest.insert(0, batches[at].cut(count, self._batcher.now() + self._batcher.timeout_s))
         self._outcomes.queue = rest + self._outcomes.queue
-        self._outcomes.postpone(self._proposer.now() + self._proposer.timeout_s)  # there is much to do, and it is done
-        self._proposer.wake()
+        self._outcomes.postpone(self._batcher.now() + self._batcher.timeout_s)  # there is much to do, and it is done
+        self._wake()
 
     def _on_damaged(self, batches: list[ClientBatch], damaged: DamagedCommand) -> None:
         """Leaves the batches to another replica, which is to lead. If there is none, the command gets an error, and
         the others are run without it."""
-        if self._proposer.is_replicated:
+        if self._is_replicated:
             self._is_damaged = True
             self._outcomes.queue = batches + self._outcomes.queue
         else:
@@ -377,10 +394,10 @@ class Leading:
         """Has the batches run again, with an error in the place of one command. The others may wait as if they had
         just come."""
         for batch in batches:
-            batch.deadline = max(batch.deadline, self._proposer.now() + self._proposer.timeout_s)
+            batch.deadline = max(batch.deadline, self._batcher.now() + self._batcher.timeout_s)
         replace_command(batches, position, [REFUSED_OP, error.text.encode("utf-8", "surrogateescape")])
         self._outcomes.queue = batches + self._outcomes.queue
-        self._proposer.wake()
+        self._wake()
 
     def _origins(self, batches: list[ClientBatch]) -> list[Origin]:
         """Tells the nodes that have forwarded some of `batches` their replies, in the entry."""

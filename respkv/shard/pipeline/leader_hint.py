@@ -5,15 +5,25 @@ from __future__ import annotations
 import structlog
 
 from respkv.cluster.topology import Shard
+from respkv.raft.clock import Clock
 from respkv.raft.group import Group
 
 log = structlog.get_logger()
+
+
+class NoLease:
+    """Replaces the Raft group as the lease holder on a node without a replica."""
+
+    lease_until = float("-inf")
 
 
 class Leadership:
     """What this node believes: what its replica says, or else what the nodes that it has asked have said."""
 
     def __init__(self, shard: Shard, group: Group | None) -> None:
+        self.shard = shard.id
+        self.is_replicated = len(shard.replicas) > 1
+        self.lease: Group | NoLease = group or NoLease()
         self._replicas = shard.replicas
         self._group = group
         self._hint = shard.replicas[0]
@@ -21,6 +31,16 @@ class Leadership:
     @property
     def has_replica(self) -> bool:
         return self._group is not None
+
+    @property
+    def has_lease(self) -> bool:
+        """Whether this node holds the leader lease, which makes its applied state the newest."""
+        return self.lease.lease_until > Clock.now()
+
+    @property
+    def term(self) -> int:
+        """The current term of this node's replica, or -1 without a replica."""
+        return -1 if self._group is None else self._group.term
 
     def leader(self) -> tuple[str, int] | None:
         """The node that leads, as far as is known here, and its term (-1: not known)."""

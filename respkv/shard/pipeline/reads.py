@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import structlog
 
@@ -24,10 +24,23 @@ from respkv.keyspace.values import InDoubt
 from respkv.raft.clock import Clock
 from respkv.raft.group import Group
 from respkv.reply import LongBulk, Reply
-from respkv.shard.pipeline.batcher import Caller, ClientBatch, Sink, finish
+from respkv.shard.pipeline.batcher import Batcher, Caller, ClientBatch, Sink, finish
+from respkv.shard.pipeline.hooks import ServerHooks
+from respkv.shard.pipeline.inflight import Outcomes
+from respkv.shard.pipeline.leader_hint import Leadership
 from respkv.shard.protocol.large_values import hand_out
-from respkv.shard.protocol.messages import APPLIED, FAILED, READ, REFUSED, require_count
+from respkv.shard.protocol.messages import (
+    APPLIED,
+    FAILED,
+    REFUSED,
+    Delayed,
+    ReadRequest,
+    ReadResponse,
+    Send,
+    require_count,
+)
 from respkv.shard.protocol.runs import Ops
+from respkv.shard.state.local import LocalState
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.scripts import runs_scripts
 from respkv.storage.engine import LongRead
@@ -35,8 +48,6 @@ from respkv.storage.errors import Damaged
 
 log = structlog.get_logger()
 
-if TYPE_CHECKING:
-    from respkv.shard.handle import Proposer
 
 READ_PIECES = 4  # of a long value, a MiB each, read per turn
 
@@ -60,7 +71,6 @@ def _put_before(batch: ClientBatch, reads: list[Read]) -> None:
     sinks: list[Sink] = [(read.caller, read.token) for read in reads]
     ops = Ops([read.args for read in reads])
     batch.runs.insert(0, ops)
-    batch.encoded_runs.insert(0, ops)
     batch.sinks[:0] = sinks
     batch.callers += [read.caller for read in reads]
 
@@ -118,10 +128,26 @@ class LongReads:
 class Reads:
     """The waiting reads of `proposer`'s shard."""
 
-    def __init__(self, proposer: Proposer) -> None:
+    def __init__(
+        self,
+        batcher: Batcher,
+        outcomes: Outcomes,
+        leadership: Leadership,
+        state: LocalState,
+        hooks: ServerHooks,
+        *,
+        send: Send,
+        wake: Callable[[], None],
+    ) -> None:
         self.waiting: list[Read] = []
         self.asked: _Asked | None = None
-        self._proposer = proposer
+        self._batcher = batcher
+        self._outcomes = outcomes
+        self._leadership = leadership
+        self._state = state
+        self._hooks = hooks
+        self._send = send
+        self._wake = wake
         self._long = LongReads(self._leave_to_others)
         self._asked_at = float("-inf")
 
@@ -132,23 +158,23 @@ class Reads:
 
     def add(self, caller: Caller, token: int, args: list[bytes]) -> None:
         """A read-only command whose reply goes to `caller.put(token, ...)`, now or later."""
-        proposer = self._proposer
-        if not proposer.serves_reads or proposer.machine is None:
+        machine = self._state.reader
+        if self.waiting or machine is None or not self._leadership.has_lease:
             self.wait(caller, token, args)
             return
         caller.pending += 1
-        if not self._answer(self._read(caller, token, args), proposer.machine):
-            proposer.write(caller, token, args)
+        if not self._answer(self._read(caller, token, args), machine):
+            self._batcher.write(caller, token, args)
             finish(caller)
 
     def _read(self, caller: Caller, token: int, args: list[bytes]) -> Read:
-        return Read(caller, token, args, Clock.now(), self._proposer.now() + self._proposer.timeout_s)
+        return Read(caller, token, args, Clock.now(), self._batcher.now() + self._batcher.timeout_s)
 
     def wait(self, caller: Caller, token: int, args: list[bytes]) -> None:
         """The same for one that cannot be answered now."""
         caller.pending += 1
         self.waiting.append(self._read(caller, token, args))
-        self._proposer.wake()
+        self._wake()
 
     def add_long(self, caller: Caller, token: int, args: list[bytes], value: LongRead) -> None:
         """The same for a GET whose long value was looked up already."""
@@ -177,11 +203,11 @@ class Reads:
     def _start(self, read: Read, value: LongRead) -> None:
         read.caller.expect(value.value_bytes)
         self._long.add(read, value)
-        self._proposer.wake()
+        self._wake()
 
     def _leave_to_others(self, read: Read, damaged: Damaged) -> None:
         """Has another replica answer what is damaged here."""
-        if self._proposer.is_replicated:
+        if self._leadership.is_replicated:
             self.waiting.append(read)
         else:
             read.answer(errors.damaged(str(damaged)))
@@ -192,18 +218,18 @@ class Reads:
         """Reads the next pieces of a long value, if one is being read."""
         if self._long:
             self._long.advance()
-            self._proposer.wake()
+            self._wake()
 
     def serve(self, group: Group) -> None:
         """On the leader: answers what may be answered now, and asks the majority about the rest."""
-        proposer = self._proposer
-        assert proposer.machine is not None
+        machine = self._state.reader
+        assert machine is not None
         if not group.readable:
             return
-        if proposer.has_lease:
+        if self._leadership.has_lease:
             ready, self.waiting = self.waiting, []
         else:
-            confirmed = group.confirmed if proposer.is_replicated else Clock.now()
+            confirmed = group.confirmed if self._leadership.is_replicated else Clock.now()
             ready = [read for read in self.waiting if read.asked_at <= confirmed]
             self.waiting = [read for read in self.waiting if read.asked_at > confirmed]
             newest = max((read.asked_at for read in self.waiting), default=self._asked_at)
@@ -213,11 +239,11 @@ class Reads:
         for_the_log: list[Read] = []
         clients: set[Any] = set()
         for read in ready:
-            if (clients and read.caller.client in clients) or not self._answer(read, proposer.machine):
+            if (clients and read.caller.client in clients) or not self._answer(read, machine):
                 clients.add(read.caller.client)
                 for_the_log.append(read)
         if for_the_log:
-            proposer.outcomes.queue.insert(0, self._batch_of(for_the_log))
+            self._outcomes.queue.insert(0, self._batch_of(for_the_log))
 
     def as_batch(self) -> ClientBatch:
         """All that waits, to be answered by the next entry."""
@@ -226,8 +252,8 @@ class Reads:
 
     def _batch_of(self, reads: list[Read]) -> ClientBatch:
         for read in reads:  # later reads of the same connection wait for the batch, too
-            read.caller.proposers.append(self._proposer)
-        batch = ClientBatch([], [], [], self._proposer.ok, min(read.deadline for read in reads), 0)
+            read.caller.proposers.append(self._batcher.owner)
+        batch = ClientBatch([], [], [], self._batcher.ok, min(read.deadline for read in reads), 0)
         _put_before(batch, reads)
         return batch
 
@@ -255,11 +281,11 @@ class Reads:
             if (self.asked.name, self.asked.term) == (name, term):
                 return True
             self.recall()
-        proposer = self._proposer
         reads, deferred = self._split_congested()
         if not reads:
             return True
-        if not proposer.send(name, (READ, proposer.shard, request, term, [read.args for read in reads])):
+        message = ReadRequest(self._leadership.shard, request, term, [read.args for read in reads])
+        if not self._send(name, message.wire()):
             return False
         self.waiting = deferred
         self.asked = _Asked(request, name, term, list(reads))
@@ -267,19 +293,20 @@ class Reads:
 
     def _split_congested(self) -> tuple[list[Read], list[Read]]:
         """The waiting reads that may be forwarded, and those that wait until their client has read earlier replies."""
-        proposer, reads = self._proposer, self.waiting
-        congested = set(filter(proposer.backlog.is_congested, {read.caller.client for read in reads}))
+        reads = self.waiting
+        congested = set(filter(self._hooks.backlog.is_congested, {read.caller.client for read in reads}))
         if not congested:
             return reads, []
         deferred = [read for read in reads if read.caller.client in congested]
         for read in deferred:
-            read.deadline = max(read.deadline, proposer.now() + proposer.timeout_s)
+            read.deadline = max(read.deadline, self._batcher.now() + self._batcher.timeout_s)
         return [read for read in reads if read.caller.client not in congested], deferred
 
-    def on_done(self, request: int, status: int, content: Any, parts: list[bytes] | None = None) -> None:
-        """The answer to `request`. Raises BadMessage: nothing has changed."""
-        if parts:
-            hand_out(content, parts)
+    def on_done(self, response: ReadResponse) -> None:
+        """Handles the leader's response. Raises BadMessage, without changing anything, if it is invalid."""
+        request, status, content = response.request, response.status, response.content
+        if response.parts:
+            hand_out(content, response.parts)
         if self.asked is None or self.asked.request != request:
             return
         name, reads = self.asked.name, self.asked.reads
@@ -287,9 +314,9 @@ class Reads:
             require_count(content, len(reads), least=1)
         self.asked = None
         if self.waiting:
-            self._proposer.wake()
+            self._wake()
         if status == REFUSED:
-            self._proposer.leadership.refused(name, content)
+            self._leadership.refused(name, content)
             self._ask_again(reads)
             return
         if status == FAILED:
@@ -302,13 +329,13 @@ class Reads:
 
     def _ask_again(self, reads: list[Read | None]) -> None:
         self.waiting = [read for read in reads if read is not None] + self.waiting
-        self._proposer.wake()
+        self._wake()
 
-    def on_later(self, request: int, value_bytes: int) -> None:
+    def on_later(self, delayed: Delayed) -> None:
         """A value of this size is on its way."""
-        if self.asked is not None and self.asked.request == request:
+        if self.asked is not None and self.asked.request == delayed.request:
             for read in filter(None, self.asked.reads):
-                read.deadline = self._proposer.later(read.deadline, value_bytes)
+                read.deadline = self._batcher.later(read.deadline, delayed.value_bytes)
 
     def link_lost(self, peer: str) -> None:
         """What node `peer` was asked is asked again."""
@@ -327,7 +354,7 @@ class Reads:
 
     def tick(self, now: float) -> None:
         """Ends reads that have waited too long, and has a new leader asked."""
-        leader, asked, late = self._proposer.leader(), self.asked, []
+        leader, asked, late = self._leadership.leader(), self.asked, []
         if asked is not None:
             late = [read for read in asked.reads if read is not None and read.deadline <= now]
             asked.reads[:] = [None if read is None or read.deadline <= now else read for read in asked.reads]

@@ -1,34 +1,86 @@
-"""What is known of a command before a shard runs it: whether it can, and which keys the command names or looks for.
+"""The table of a shard's internal operations, and what can be known about a command without executing it.
 
-A shard has operations of its own, too, that no client can name: those here, and others in `respkv.shard.protocol.runs`,
-`transaction` and `lines`.
+An internal operation is encoded like a command whose name starts with a zero byte, so no client can send one. To add
+one, give it a row in `OPERATIONS` and a handler in `respkv.shard.state.executor`. Older nodes drop the link if they are
+forwarded an operation that they do not know.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import cache
 from typing import Final
 
 from respkv.commands.core.access import keys_and_access
-from respkv.commands.core.table import COMMANDS, Spec, resolve, spec_keys
+from respkv.commands.core.table import COMMANDS, Growth, Spec, resolve, spec_keys
 from respkv.keyspace.system import SystemRecord, prefix_of
 from respkv.reply import RespError
 from respkv.shard.protocol import transaction
+from respkv.shard.protocol.blocking import BLOCK_OP, WITHDRAW_OP, is_valid_block, is_valid_withdraw
 from respkv.shard.protocol.runs import AS_OP, BY_OP, command_of, database_of
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, transaction_of
-from respkv.shard.state import wait_queues
-from respkv.shard.state.wait_queues import BLOCK_OP, WITHDRAW_OP
 
 EXPIRE_OP: Final = b"\0expire"
 EVICT_OP: Final = b"\0evict"
 SWEEP_OP: Final = b"\0sweep"
 SYSTEM_OP: Final = b"\0system"
 REFUSED_OP: Final = b"\0refused"
-"""`REFUSED_OP, error`: in the place of a command that is not to be run again."""
 VERSION_DIGITS_MAX: Final = 18
 _INSPECTING: Final = frozenset(("exists", "expiretime", "object", "pexpiretime", "pttl", "ttl", "type"))
-_WRAPPER_WORDS: Final = {BY_OP: 2, AS_OP: 2, BLOCK_OP: 5}
+
+
+@dataclass(frozen=True, slots=True)
+class Operation:
+    """Describes one internal operation. Each function takes the operation's arguments, including its name."""
+
+    is_valid: Callable[[list[bytes]], bool] = lambda _args: True
+    """Whether the leader accepts these arguments from another node."""
+    is_read: Callable[[list[bytes]], bool] = lambda _args: False
+    """Whether the operation may be served from the applied state, without a log entry."""
+    keys: Callable[[list[bytes], bool], Sequence[bytes]] = lambda _args, _accessed: ()
+    """The stored keys, for `keys_of`."""
+    growth: Callable[[list[bytes]], Growth] = lambda _args: Growth.FEW_BYTES
+    """How much the operation may add to the stored data, for admission control."""
+
+
+def _keys_in_database(args: list[bytes], accessed: bool) -> list[bytes]:
+    prefix = prefix_of(database_of(args[1]))
+    return [prefix + key for key in keys_of(args[2:], accessed=accessed)]
+
+
+def _keys_of_transaction(args: list[bytes], accessed: bool) -> list[bytes]:
+    return [key for command in transaction_of(args).commands for key in keys_of(command, accessed=accessed)]
+
+
+def _is_valid_system_op(args: list[bytes]) -> bool:
+    return len(args) == 5 and all(text.isdigit() and len(text) <= VERSION_DIGITS_MAX for text in args[2:4])
+
+
+OPERATIONS: Final[dict[bytes, Operation]] = {
+    # Valid only as the outermost wrapper, which `can_run` and `can_read` remove before they consult this table.
+    BY_OP: Operation(is_valid=lambda _args: False, keys=_keys_in_database, growth=lambda args: growth_of(args[2:])),
+    AS_OP: Operation(
+        is_valid=lambda args: len(args) > 2 and args[2] != AS_OP and can_run(args[2:]),
+        growth=lambda args: growth_of(args[2:]),
+    ),
+    EXEC_OP: Operation(
+        is_valid=lambda args: transaction.is_possible(args, can_run),
+        is_read=lambda args: transaction.is_read(args, can_read),
+        keys=_keys_of_transaction,
+        growth=lambda args: max(map(growth_of, transaction_of(args).commands), default=Growth.NONE),
+    ),
+    WATCH_OP: Operation(
+        is_read=lambda _args: True, keys=lambda args, _accessed: args[1:], growth=lambda _args: Growth.NONE
+    ),
+    BLOCK_OP: Operation(is_valid=lambda args: is_valid_block(args, can_run), growth=lambda args: growth_of(args[5:])),
+    WITHDRAW_OP: Operation(is_valid=is_valid_withdraw, growth=lambda _args: Growth.NONE),
+    SYSTEM_OP: Operation(is_valid=_is_valid_system_op),  # see `system_op`
+    REFUSED_OP: Operation(is_valid=lambda args: len(args) == 2),  # `error`: replaces a command that must not run again
+    EXPIRE_OP: Operation(),  # `key...`: removes those that have expired
+    EVICT_OP: Operation(),  # `key...`: evicts them for `maxmemory`
+    SWEEP_OP: Operation(),  # `key...`: removes orphaned records of large collections
+}
 
 
 def system_op(name: bytes, known: int, record: SystemRecord) -> list[bytes]:
@@ -36,11 +88,13 @@ def system_op(name: bytes, known: int, record: SystemRecord) -> list[bytes]:
     return [SYSTEM_OP, name, b"%d" % known, b"%d" % record.version, record.content]
 
 
-def unwrapped(args: list[bytes]) -> list[bytes]:
-    """The command inside any `BY_OP`, `AS_OP` and `BLOCK_OP` wrappers."""
-    while (words := _WRAPPER_WORDS.get(args[0])) is not None:
-        args = args[words:]
-    return args
+def growth_of(args: list[bytes]) -> Growth:
+    """Returns how much a command or operation may add to the stored data. A transaction counts as its worst command."""
+    spec = COMMANDS.get(args[0])
+    if spec is not None:
+        return spec.growth
+    operation = OPERATIONS.get(args[0])
+    return Growth.FEW_BYTES if operation is None else operation.growth(args)
 
 
 def can_run(args: list[bytes]) -> bool:
@@ -51,17 +105,8 @@ def can_run(args: list[bytes]) -> bool:
     spec = COMMANDS.get(args[0])
     if spec is not None:
         return spec.kind == "data" and spec.fn is not None and spec.arity_ok(len(args))
-    if args[0] == AS_OP:
-        return len(args) > 2 and args[2] != AS_OP and can_run(args[2:])
-    if args[0] == REFUSED_OP:
-        return len(args) == 2
-    if args[0] == EXEC_OP:
-        return transaction.is_possible(args, can_run)
-    if args[0] in (BLOCK_OP, WITHDRAW_OP):
-        return wait_queues.is_possible(args, can_run)
-    if args[0] == SYSTEM_OP:
-        return len(args) == 5 and all(text.isdigit() and len(text) <= VERSION_DIGITS_MAX for text in args[2:4])
-    return args[0] in (EXPIRE_OP, EVICT_OP, SWEEP_OP, WATCH_OP)
+    operation = OPERATIONS.get(args[0])
+    return operation is not None and operation.is_valid(args)
 
 
 def can_read(args: list[bytes]) -> bool:
@@ -69,10 +114,8 @@ def can_read(args: list[bytes]) -> bool:
     args = command_of(args)[1]
     if not args:
         return False
-    if args[0] == EXEC_OP:
-        return transaction.is_read(args, can_read)
-    if args[0] == WATCH_OP:
-        return True
+    if args[0] in OPERATIONS:
+        return OPERATIONS[args[0]].is_read(args)
     try:
         spec = resolve(args)
     except RespError:
@@ -82,16 +125,11 @@ def can_read(args: list[bytes]) -> bool:
 
 def keys_of(args: list[bytes], *, accessed: bool = False) -> Sequence[bytes]:
     """The stored keys that a command names. `accessed`: only those that count as accessed for LRU and LFU."""
-    if args[0] == BY_OP:
-        prefix = prefix_of(database_of(args[1]))
-        return [prefix + key for key in keys_of(args[2:], accessed=accessed)]
-    if args[0] == WATCH_OP:
-        return args[1:]
-    if args[0] == EXEC_OP:
-        return [key for command in transaction_of(args).commands for key in keys_of(command, accessed=accessed)]
+    if args[0] in OPERATIONS:
+        return OPERATIONS[args[0]].keys(args, accessed)
     try:
         spec = resolve(args)
-    except RespError:  # it is the shard's own, or will be refused
+    except RespError:  # the command will be rejected
         return ()
     return () if accessed and not is_access(spec) else spec_keys(spec, args)
 

@@ -77,15 +77,12 @@ class LongPut(msgspec.Struct, array_like=True, tag=2, gc=False):
 
 
 Run = Puts | Ops | LongPut
-Wire = Run | msgspec.Raw
-"""A run, or one that is encoded already."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[Run]).decode
-"""The inverse of `encode_puts_run`. Raises msgspec.DecodeError."""
 
 
-def encode_runs(runs: Sequence[Wire]) -> bytes:
+def encode_runs(runs: Sequence[Run]) -> bytes:
     """For the leader's node."""
     return _encode(runs)
 
@@ -93,11 +90,6 @@ def encode_runs(runs: Sequence[Wire]) -> bytes:
 def decode_runs(data: bytes) -> list[Run]:
     """The inverse of `encode_runs`. Raises msgspec.DecodeError."""
     return _decode(data)
-
-
-def encode_puts_run(puts: Puts) -> msgspec.Raw:
-    """One run, as it will be in an entry."""
-    return msgspec.Raw(_encode(puts))
 
 
 def count_ops(runs: Iterable[Run]) -> int:

@@ -28,7 +28,7 @@ from respkv.raft.validation import check
 from respkv.shard.handle import Proposer
 from respkv.shard.pipeline.leader_hint import LeaderNews
 from respkv.shard.pipeline.pace import Pace
-from respkv.shard.protocol.messages import check_append
+from respkv.shard.protocol.validation import check_append
 from respkv.shard.replica.gc import Cleanup
 from respkv.shard.replica.maintenance import Upkeep
 from respkv.shard.replica.placement import Placement
@@ -73,7 +73,6 @@ class Replica:
         self._worker = worker
         self._fatal = fatal
         self._now = now
-        self._unix_ms = unix_ms
         self._led_since = now()
         self._leader_news = LeaderNews(node, config.cluster_timeout_ms / 1000, now())
         self.damage: Damaged | None = None
@@ -125,7 +124,7 @@ class Replica:
             pace=pace,
         )
         self.cleanup = Cleanup(self.proposer, worker, fatal)
-        self.machine.scripts.refusal = lambda: self.proposer.want
+        self.machine.settings.refusal = lambda: self.proposer.want
         assert self.proposer.leading is not None
         self.leading = self.proposer.leading
         self.placement = Placement(shard.replicas)
@@ -243,7 +242,7 @@ class Replica:
     def on_system_record(self, name: bytes, changed: Callable[[SystemRecord], None]) -> None:
         """Calls `changed` with the record of this name now, and whenever it may have changed."""
         self._system_listeners[name] = changed
-        self.machine.on_system = self._on_system
+        self.machine.settings.on_system = self._on_system
         self._tell_system()
 
     def _on_system(self, name: bytes, record: SystemRecord) -> None:
@@ -308,9 +307,7 @@ class Replica:
     def _use(self, engine: Engine) -> None:
         self.engine = engine
         self.upkeep.use(engine)
-        machine = Machine(engine, self._unix_ms)
-        machine.take_over(self.machine)
-        self.proposer.use(machine)
+        self.proposer.use(self.machine.successor(engine))
         self.proposer.installed()
         self._tell_system()
 

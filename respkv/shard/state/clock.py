@@ -14,6 +14,7 @@ ends after a second, or a hundredth later, whatever clocks show. Unix times in c
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
 from typing import Final
 
 from respkv.raft.clock import Clock
@@ -32,10 +33,12 @@ class ShardTime:
         self._logged_ms = float(engine.clock_ms)  # the log's time at the last look
         self._is_ahead = False
 
-    def take_over(self, earlier: ShardTime) -> None:
-        """Goes on from the time of the replica's state before this one."""
-        self._looked_at, self._is_ahead = earlier._looked_at, earlier._is_ahead
-        self._logged_ms = max(self._logged_ms, earlier._logged_ms)
+    def for_engine(self, engine: Engine) -> ShardTime:
+        """Returns a clock that continues this one for the storage engine that replaces the current one."""
+        clock = copy(self)
+        clock._engine = engine
+        clock._logged_ms = max(float(engine.clock_ms), self._logged_ms)
+        return clock
 
     def now_ms(self) -> int:
         now_ms, logged_ms = self._unix_ms(), self._engine.clock_ms

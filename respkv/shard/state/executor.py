@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import structlog
 
@@ -26,6 +26,7 @@ from respkv.keyspace.system import SystemRecord
 from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.reply_limit import SCALARS, Meter
 from respkv.scripting import Ended
+from respkv.shard.protocol.blocking import BLOCK_OP, WITHDRAW_OP
 from respkv.shard.protocol.large_values import values_of
 from respkv.shard.protocol.operations import (
     EVICT_OP,
@@ -41,11 +42,10 @@ from respkv.shard.protocol.runs import AS_OP, BY_OP, CLUSTERED, LongPut, Ops, Pu
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, transaction_of
 from respkv.shard.state.reply_budget import Admit, bounded
 from respkv.shard.state.scripts import Scripts
-from respkv.shard.state.wait_queues import BLOCK_OP, WITHDRAW_OP, Served
+from respkv.shard.state.settings import LookupCounts, MachineSettings
+from respkv.shard.state.wait_queues import Lines, Served
+from respkv.shard.state.watches import Watches
 from respkv.storage.errors import Damaged, StorageError
-
-if TYPE_CHECKING:
-    from respkv.shard.state.machine import Machine
 
 log = structlog.get_logger()
 
@@ -53,7 +53,6 @@ LONG_RUN_S: Final = 0.05
 """The next run takes what is left then, so that heartbeats leave in between."""
 _NIL_IF_ABSENT: Final = frozenset(("get", "mget"))
 _FLUSHES: Final = frozenset((b"FLUSHALL", b"FLUSHDB"))
-_REMOVALS: Final = {EXPIRE_OP: expire_keys, EVICT_OP: evict_keys, SWEEP_OP: remove_orphans}
 
 
 @dataclass(eq=False)
@@ -99,14 +98,32 @@ class Result:
 class Executor:
     """Runs commands on the keyspace of `machine`."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(
+        self, db: Db, lines: Lines, watches: Watches, settings: MachineSettings, lookups: LookupCounts
+    ) -> None:
         self.context = Context(seed=time.monotonic_ns())
-        self.scripts = self.context.scripts = Scripts(machine.db, self._run_in_script)
-        self._machine = machine
-        self._db = machine.db
-        self._counts: Machine | Result = machine  # has the hits and misses of what is being run
+        self.scripts = self.context.scripts = Scripts(db, self._run_in_script, settings)
+        self.watches = watches
+        self._db = db
+        self._lines = lines
+        self._settings = settings
+        self._lookups = lookups
+        self._counts: LookupCounts | Result = lookups  # during a run, lookups count only once its entry is applied
         self._is_untouched: Callable[[Watched], bool] = self._is_as_stamped
         self._admit: Admit | None = None
+        self._handlers: dict[bytes, Callable[[list[bytes], Db], Reply]] = {  # one for each row of `OPERATIONS`
+            BY_OP: self._run_by,
+            AS_OP: self._run_as,
+            EXEC_OP: self._exec,
+            WATCH_OP: lambda args, _: self.watches.issue(db, args[1:]),
+            BLOCK_OP: lambda args, _: lines.block(args, db, self.run_bounded),
+            WITHDRAW_OP: lambda args, _: lines.withdraw(args),
+            SYSTEM_OP: lambda args, _: self._set_system_record(*args[1:]),
+            REFUSED_OP: lambda args, _: RespError(args[1].decode("utf-8", "surrogateescape")),
+            EXPIRE_OP: lambda args, _: expire_keys(db, args[1:]),
+            EVICT_OP: lambda args, _: evict_keys(db, args[1:]),
+            SWEEP_OP: lambda args, _: remove_orphans(db, args[1:]),
+        }
 
     # -- the commands of an entry
 
@@ -129,13 +146,13 @@ class Executor:
             DamagedCommand: a record is damaged that one of them needs.
             EndedCommand: one of them was ended. The others can be run without it.
         """
-        machine, db, observer, result = self._machine, self._db, self._db.observer, Result()
+        db, observer, result = self._db, self._db.observer, Result()
         db.now_ms = now_ms
         self._is_untouched = is_untouched or self._is_as_stamped
         self._counts, self._admit = result, admit
         db.begin()
         db.ready.clear()
-        machine.lines.take_back()
+        self._lines.take_back()
         try:
             self._execute(runs, body, result, may_stop)
             result.changes = db.end()  # may be suspended and abandoned, like a command
@@ -143,10 +160,10 @@ class Executor:
             self.discard_run()
             raise
         finally:  # nothing here may be suspended
-            result.served = machine.lines.take_served()
+            result.served = self._lines.take_served()
             if observer is not None:
                 result.observed = observer.take()
-            self._counts = machine
+            self._counts = self._lookups
         result.hits += result.changes.hits
         result.misses += result.changes.misses
         return result
@@ -155,7 +172,7 @@ class Executor:
         """Undoes what the current or last run changed in memory, because it gets no log entry. Never suspends."""
         self.scripts.let_go()
         self._db.forget_run()
-        self._machine.lines.take_back()
+        self._lines.take_back()
 
     def _execute(
         self, runs: Iterable[Run], body: Sequence[memoryview], result: Result, may_stop: Callable[[int], bool]
@@ -172,7 +189,7 @@ class Executor:
                 elif self._run_all(run.commands, result, until, may_stop):
                     break
                 if db.ready:
-                    self._machine.lines.serve(db, self.run_bounded)
+                    self._lines.serve(db, self.run_bounded)
         except BaseException as fault:
             failure = _failure(fault, runs, len(result.replies))
             if failure is None:
@@ -183,13 +200,13 @@ class Executor:
         self, commands: list[list[bytes]], result: Result, until: float, may_stop: Callable[[int], bool]
     ) -> bool:
         """Whether the run is to end here."""
-        machine, db, context, replies = self._machine, self._db, self.context, result.replies
+        db, context, replies = self._db, self.context, result.replies
         if db.usage is not None and db.usage.lfu:
             db.when_applied(
                 partial(db.usage.note_all, [key for args in commands for key in keys_of(args, accessed=True)])
             )
         direct = _direct() if db.observer is None else {}
-        written, ready, slow_s = db.written, db.ready, machine.slow_s
+        written, ready, slow_s = db.written, db.ready, self._settings.slow_s
         after = time.perf_counter()
         for args in commands:
             before = after
@@ -204,7 +221,7 @@ class Executor:
             if type(reply) not in SCALARS:
                 reply = bounded(args, reply, self._admit, len(replies))
             if ready:
-                machine.lines.serve(db, self.run_bounded)
+                self._lines.serve(db, self.run_bounded)
             replies.append(reply)
             after = time.perf_counter()
             if after - before >= slow_s:
@@ -222,7 +239,7 @@ class Executor:
         spec = COMMANDS.get(args[0])
         db = db or self._db
         if spec is None:
-            return self._run_own(args, db)
+            return self._handlers[args[0]](args, db)
         observer = db.observer
         if spec.name not in _NIL_IF_ABSENT or (observer is not None and observer.wanted & MISS):
             return self._run_looking(db, spec, args) if looks(spec) else self._call(db, spec, args)
@@ -272,43 +289,25 @@ class Executor:
 
     def _run_in_script(self, args: list[bytes], db: Db) -> Reply:
         if db.batch is None and db.engine.expiring_count:
-            self._machine.require_certainty([db.stored(key) for key in keys_of(args)])
+            for key in keys_of(args):
+                self._db.require_certainty(db.stored(key))
         reply = self.run_bounded(args, db)
         if args[0] in _FLUSHES and isinstance(result := self._counts, Result) and not isinstance(reply, RespError):
-            flush = ScriptFlush(len(result.replies), args[0].decode().lower(), db.number, self.scripts.user)
+            flush = ScriptFlush(len(result.replies), args[0].decode().lower(), db.number, self.scripts.host.user)
             result.script_flushes.append(flush)
         return reply
 
     # -- operations that no client can name
 
-    def _run_own(self, args: list[bytes], db: Db) -> Reply:
-        machine, name = self._machine, args[0]
-        if name == EXEC_OP:
-            return self._exec(args)
-        if name == BY_OP:
-            return self._run_by(args[1], args[2:])
-        if name == AS_OP:
-            return self._run_as(args[1], args[2:], db)
-        if name == WATCH_OP:
-            return machine.watches.issue(self._db, args[1:])
-        if name == REFUSED_OP:
-            return RespError(args[1].decode("utf-8", "surrogateescape"))
-        if name == BLOCK_OP:
-            return machine.lines.block(args, self._db, self.run_bounded)
-        if name == WITHDRAW_OP:
-            return machine.lines.withdraw(args)
-        if name == SYSTEM_OP:
-            return self._set_system_record(*args[1:])
-        return _REMOVALS[name](self._db, args[1:])
-
-    def _run_by(self, who: bytes, args: list[bytes]) -> Reply:
-        db, mark, observer = self._db.database(database_of(who)), who[1:], self._db.observer
+    def _run_by(self, args: list[bytes], db: Db) -> Reply:
+        who, args = args[1], args[2:]
         if who[0] & CLUSTERED:
-            self.scripts.clustered = True
+            self.scripts.host.clustered = True
             try:
-                return self._run_by(bytes((database_of(who),)) + mark, args)
+                return self._run_by([BY_OP, bytes((database_of(who),)) + who[1:], *args], db)
             finally:
-                self.scripts.clustered = False
+                self.scripts.host.clustered = False
+        db, mark, observer = self._db.database(database_of(who)), who[1:], self._db.observer
         if observer is None or not mark:
             return self.run_command(args, db)
         observer.writer = mark
@@ -316,14 +315,14 @@ class Executor:
         observer.writer = b""
         return reply
 
-    def _run_as(self, user: bytes, args: list[bytes], db: Db) -> Reply:
-        self.scripts.user = user
+    def _run_as(self, args: list[bytes], db: Db) -> Reply:
+        self.scripts.host.user = args[1]
         try:
-            return self.run_command(args, db)
+            return self.run_command(args[2:], db)
         finally:
-            self.scripts.user = None
+            self.scripts.host.user = None
 
-    def _exec(self, args: list[bytes]) -> Reply:
+    def _exec(self, args: list[bytes], _db: Db) -> Reply:
         transaction = transaction_of(args)
         if not all(map(self._is_untouched, transaction.watched)):
             return NULL_ARRAY
@@ -342,7 +341,7 @@ class Executor:
     def _is_as_stamped(self, watched: Watched) -> bool:
         """Whether nobody has written the key since it was watched, and it has not expired."""
         db, key = self._db, watched.key
-        is_unwritten = not db.has_written(key) and self._machine.watches.vouches(watched)
+        is_unwritten = not db.has_written(key) and self.watches.vouches(watched)
         return is_unwritten and db.exists(key) == bool(watched.fingerprint)
 
     def _set_system_record(self, name: bytes, known: bytes, version: bytes, content: bytes) -> Reply:

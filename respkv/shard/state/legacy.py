@@ -1,54 +1,19 @@
-"""Entries of version 0.1.0: they hold commands, which every replica runs when it applies them.
+"""Applies log entries written by version 0.1.0, whose commands every replica executes.
 
-Such entries can stand in any journal. This module alone knows their form: one byte 0 and a MessagePack array `[now_ms,
-seed, origins, runs]`; in a long one the array is the head. The runs are those of `respkv.shard.protocol.runs`, and `[3,
-[[name, arg...]]]`, a transaction that watches keys.
-
-What they write must equal what version 0.1.0 wrote: whole records, and watched keys judged by their fingerprints.
+The records that they write must equal those of version 0.1.0. So strings are stored whole instead of as patches, and
+watched keys are compared by fingerprint. `respkv.shard.protocol.legacy` has the format.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
-
-import msgspec
 
 from respkv.shard.protocol.large_values import Slices
-from respkv.shard.protocol.runs import BY_OP, LongPut, Ops, Puts, Run
+from respkv.shard.protocol.legacy import Guarded, OldEntry, decode
+from respkv.shard.protocol.runs import Run
 from respkv.shard.protocol.transaction import EXEC_OP, Watched
 from respkv.shard.state.executor import DamagedCommand, Result
 from respkv.shard.state.machine import Machine
-
-_MARK: Final = b"\x94"  # an array of four
-
-
-class Guarded(Ops, tag=3):
-    """A transaction that watches keys; without any argument if its leader has refused it."""
-
-
-class OldEntry(msgspec.Struct, array_like=True, gc=False):
-    now_ms: int
-    seed: int
-    origins: list[tuple[str, int, int, int]]
-    runs: list[Puts | Ops | LongPut | Guarded]
-
-
-_decode = msgspec.msgpack.Decoder(OldEntry).decode
-
-
-def decode(content: bytes | memoryview) -> OldEntry:
-    """Raises msgspec.DecodeError."""
-    entry = _decode(content)
-    for run in entry.runs:
-        if isinstance(run, Ops):  # which client that caches has sent them does not matter any more
-            run.commands = [args[2:] if args[:1] == [BY_OP] else args for args in run.commands]
-    return entry
-
-
-def is_old(content: bytes | memoryview) -> bool:
-    """Whether `content`, an entry behind its first byte or the head of a long one, is of that version."""
-    return content[:1] == _MARK
 
 
 def apply(machine: Machine, index: int, term: int, content: bytes | memoryview) -> None:

@@ -15,7 +15,7 @@ from respkv.cluster.timeofday import wall_ms
 from respkv.commands.core.table import COMMANDS, Spec
 from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.db import Db
-from respkv.keyspace.system import RECORDS_BUCKET, RESERVED, SystemRecord, name_of, prefix_of
+from respkv.keyspace.system import RECORDS_BUCKET, RESERVED, name_of, prefix_of
 from respkv.keyspace.values import STRING
 from respkv.raft.clock import Clock
 from respkv.reply import Reply, RespError
@@ -28,6 +28,7 @@ from respkv.shard.protocol.runs import command_of
 from respkv.shard.protocol.transaction import Watched
 from respkv.shard.state.clock import ShardTime
 from respkv.shard.state.executor import Executor, Result
+from respkv.shard.state.settings import LookupCounts, MachineSettings
 from respkv.shard.state.wait_queues import Lines
 from respkv.shard.state.watches import Watches
 from respkv.storage.batch import CLEAR_FIELD, Columns
@@ -42,7 +43,16 @@ class Machine:
 
     can_run, can_read = staticmethod(operations.can_run), staticmethod(operations.can_read)
 
-    def __init__(self, engine: Engine, clock_ms: Callable[[], int] = wall_ms, db: Db | None = None) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        clock_ms: Callable[[], int] = wall_ms,
+        settings: MachineSettings | None = None,
+        lookups: LookupCounts | None = None,
+        db: Db | None = None,
+    ) -> None:
+        self.settings = settings or MachineSettings()
+        self.lookups = lookups or LookupCounts()
         self.engine = engine
         self.db = db or Db(engine)
         self.suspender = self.db.suspender
@@ -50,11 +60,6 @@ class Machine:
         self.get_plain = engine.get_plain
         self.is_short = engine.is_short
         self.cache = engine.cache
-        self.hits = self.misses = 0
-        """Keys that commands looked for in order to read them."""
-        self.slow_s = _NEVER
-        self.on_system: Callable[[bytes, SystemRecord], None] = lambda _name, _record: None
-        """Called with each system record that an entry changes."""
         self.watches = Watches()
         self.lines = Lines(engine.applied)
         self._forget_names()
@@ -62,25 +67,22 @@ class Machine:
         self.time = ShardTime(engine, clock_ms)
         self._clock_ms = clock_ms
         self._read_at = _NEVER  # `now` of the last `answer`
-        self._executor = executor = Executor(self)
+        self._executor = executor = Executor(self.db, self.lines, self.watches, self.settings, self.lookups)
         self._context, self.scripts = executor.context, executor.scripts
         self.run, self.count_lookups = executor.run, executor.count_lookups
         self.discard_run = executor.discard_run
 
-    def take_over(self, earlier: Machine) -> None:
-        """Takes settings and counts from the shard's machine before this one."""
-        self.time.take_over(earlier.time)
-        self.on_system = earlier.on_system
-        self.scripts.take_over(earlier.scripts)
-        self.slow_s = earlier.slow_s
-        self.db.encodings = earlier.db.encodings
-        self.hits, self.misses = earlier.hits, earlier.misses
+    def successor(self, engine: Engine) -> Machine:
+        """Returns the machine for the storage engine that replaces this one's after a snapshot or a repair."""
+        machine = type(self)(engine, self._clock_ms, self.settings, self.lookups)
+        machine.time = self.time.for_engine(engine)
+        return machine
 
     def reader(self) -> Machine:
-        """Another one on the same state, to read from it while a run of this one is suspended."""
-        reader = type(self)(self.engine, self._clock_ms, self.db.reader())
-        reader.take_over(self)
-        reader.time, reader.watches, reader.lines, reader.orphans = self.time, self.watches, self.lines, self.orphans
+        """Returns a second machine on the same state, which serves reads while a run of this one is suspended."""
+        reader = type(self)(self.engine, self._clock_ms, self.settings, self.lookups, self.db.reader())
+        reader.time, reader.lines, reader.orphans = self.time, self.lines, self.orphans
+        reader.watches = reader._executor.watches = self.watches
         return reader
 
     @property
@@ -159,8 +161,8 @@ class Machine:
         self._read_at = _NEVER
         if result is not None:
             self.lines.applied()
-            self.hits += result.hits
-            self.misses += result.misses
+            self.lookups.hits += result.hits
+            self.lookups.misses += result.misses
         if self.watches.stamps or (result is not None and result.changes.stamps):
             self.watches.applied(columns.keys, None if result is None else result.changes)
         if columns.fields and RECORDS_BUCKET in columns.buckets:
@@ -168,7 +170,7 @@ class Machine:
                 self.scripts.let_go()  # another leader has changed some
             for bucket, key in zip(columns.buckets, columns.keys, strict=True):
                 if bucket == RECORDS_BUCKET and not key.startswith(RESERVED):
-                    self.on_system(name_of(key), self.db.system_record(name_of(key)))
+                    self.settings.on_system(name_of(key), self.db.system_record(name_of(key)))
         if self.db.observer is not None:
             self.db.observer.committed(term)
 
@@ -246,11 +248,11 @@ class Machine:
     def _count(self, keys: Sequence[bytes], reply: Reply) -> None:
         """Counts hits and misses of another read. Often the reply shows that all keys are there."""
         if (type(reply) is int and reply >= len(keys)) or (type(reply) is bytes and reply):
-            self.hits += len(keys)
+            self.lookups.hits += len(keys)
             return
         found = sum(map(self.db.exists, keys))
-        self.hits += found
-        self.misses += len(keys) - found
+        self.lookups.hits += found
+        self.lookups.misses += len(keys) - found
 
     def require_certainty(self, keys: Iterable[bytes]) -> None:
         for key in keys:
@@ -276,7 +278,7 @@ class Machine:
         if found.type != STRING or 0 < found.expire_ms <= self.time.now_ms():
             found.close()
             return None
-        self.hits += 1
+        self.lookups.hits += 1
         return found
 
     def due(self, limit: int) -> list[bytes]:

@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import cache
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from respkv import errors
 from respkv.cluster.slots import slot_of
+from respkv.commands.core.args import database
 from respkv.commands.core.table import COMMANDS, Spec, resolve, spec_keys
 from respkv.commands.keys.sort import SORTS
-from respkv.keyspace.system import check_keys
+from respkv.keyspace.db import Db
+from respkv.keyspace.system import DATABASES_MAX, check_keys
 from respkv.reply import OK, PONG, Reply, RespError
 from respkv.scripting import Ended
-
-if TYPE_CHECKING:
-    from respkv.keyspace.db import Db
-    from respkv.shard.pipeline.admission import Refusal
-    from respkv.shard.state.scripts import Scripts
+from respkv.shard.state.refusal import Refusal
 
 
 class Surroundings(Protocol):
@@ -105,30 +104,78 @@ def _not_local() -> RespError:
     return errors.generic("Script attempted to access a non local key in a cluster node")
 
 
+class Running:
+    """The script that the shard is running. Others can ask for it, and kill it, while it is suspended. That does not
+    happen to reads outside of a run."""
+
+    def __init__(self, name: bytes, keys: Sequence[bytes], args: Sequence[bytes], *, is_function: bool) -> None:
+        self.name = name
+        self.is_function = is_function
+        self.began_at = time.monotonic()
+        self.is_killed = False
+        self.keys = keys
+        self.args = args
+
+    @property
+    def command(self) -> list[bytes]:
+        """What its client has sent, or might have sent."""
+        name = b"FCALL" if self.is_function else b"EVALSHA"
+        return [name, self.name, b"%d" % len(self.keys), *self.keys, *self.args]
+
+    @property
+    def seconds(self) -> float:
+        return time.monotonic() - self.began_at
+
+    def busy(self) -> RespError:
+        """For those who have to wait for its end."""
+        kind = "FUNCTION" if self.is_function else "SCRIPT"
+        return RespError(f"BUSY Redis is busy running a script. You can only call {kind} KILL or SHUTDOWN NOSAVE.")
+
+
+@dataclass(slots=True)
+class ScriptHost:
+    """Gives scripts access to their shard, and describes the client whose command is being executed."""
+
+    run_command: Callable[[list[bytes], Db], Reply]
+    db: Db  # database 0
+    user: bytes | None = None  # whose ACL rules apply; None for an unrestricted user
+    clustered: bool = False  # whether the client uses the cluster view, so that the rules of Redis Cluster apply
+
+
 class Script:
     """One that is being run. `refusal` speaks against writes, until there was one. `slots`: of the keys that it has
     named, if there may be only one."""
 
-    def __init__(self, scripts: Scripts, db: Db, refusal: Refusal | None, *, reads: bool) -> None:
-        self._scripts = scripts
+    def __init__(
+        self,
+        host: ScriptHost,
+        surroundings: Surroundings,
+        running: Running,
+        db: Db,
+        refusal: Refusal | None,
+        *,
+        reads: bool,
+    ) -> None:
+        self._host = host
+        self._running = running
         self._db = db
         self._refusal = refusal
         self._reads = reads
         self.slots: set[int] | None = None
-        self._clustered = scripts.clustered
-        self._user = scripts.user
+        self._clustered = host.clustered
+        self._user = host.user
         self._suspender = db.suspender
         self._is_free = self._user is None and refusal is None and not reads  # to call what it likes
         self._plain = _plain() if self._is_free else frozenset()
-        self._surroundings = scripts.surroundings
-        self._renamed = scripts.surroundings.renamed
-        self._run_command = scripts.run_command
+        self._surroundings = surroundings
+        self._renamed = surroundings.renamed
+        self._run_command = host.run_command
 
     def check(self) -> None:
         """Others may go on, if it is time for that. Raises `Ended` if one of them has killed it."""
         self._suspender.check()
-        running = self._scripts.running
-        if running is not None and running.is_killed and self._db.batch is not None:  # it is this one, not a read
+        running = self._running
+        if running.is_killed:
             kind = "FUNCTION" if running.is_function else "SCRIPT"
             raise Ended(RespError(f"ERR Error running script: Script killed by user with {kind} KILL."))
 
@@ -192,7 +239,7 @@ class Script:
         if spec.name == "select":
             if self._clustered and words[1] != b"0" and self._surroundings.has_one_database():
                 raise errors.generic("SELECT is not allowed in cluster mode")
-            self._db = self._scripts.database(words[1])
+            self._db = self._host.db.database(database(words[1], DATABASES_MAX))
             return OK
         here = _HERE.get(spec.name)
         return self._surroundings.run(spec, words, self._db.when_applied) if here is None else here(words)
@@ -200,7 +247,7 @@ class Script:
     def _permit(self, spec: Spec, words: list[bytes]) -> None:
         """Raises RespError."""
         if self._user is not None or spec.name in SORTS:
-            denial = self._scripts.surroundings.denial(self._user, spec, words)
+            denial = self._surroundings.denial(self._user, spec, words)
             if denial is not None:
                 raise denial
         if not spec.is_write and "pubsub" not in spec.flags and spec.name != "pfcount":  # it keeps its count
@@ -218,7 +265,7 @@ class Script:
             spec = resolve(words)
         except RespError:
             raise errors.generic("Invalid command passed to redis.acl_check_cmd()") from None
-        return self._user is None or self._scripts.surroundings.denial(self._user, spec, words) is None
+        return self._user is None or self._surroundings.denial(self._user, spec, words) is None
 
 
 @cache

@@ -15,20 +15,19 @@ from typing import TYPE_CHECKING, Any, Final
 
 from respkv import errors
 from respkv.cluster.slots import slot_of
-from respkv.commands.core.args import database
 from respkv.commands.core.table import COMMANDS, Growth
-from respkv.keyspace.system import DATABASES_MAX, TYPE, library_key, script_key
+from respkv.keyspace.system import TYPE, library_key, script_key
 from respkv.reply import Reply, RespError
 from respkv.scripting.header import ALLOW_CROSS_SLOT, ALLOW_OOM, FLAGS, NO_CLUSTER, NO_WRITES, split_header
 from respkv.shard.protocol.runs import AS_OP, BY_OP
 from respkv.shard.protocol.transaction import EXEC_OP, transaction_of
 from respkv.shard.state.libraries import Libraries
-from respkv.shard.state.script_calls import Alone, Script, Surroundings
+from respkv.shard.state.script_calls import Running, Script, ScriptHost
+from respkv.shard.state.settings import MachineSettings
 
 if TYPE_CHECKING:
     from respkv.keyspace.db import Db
     from respkv.scripting.engine import Engine
-    from respkv.shard.pipeline.admission import Refusal
 
 TEXTS_BYTES_MAX: Final = 16 << 20
 """So much is kept of a shard's scripts. Of more, those go that were not run for longest."""
@@ -83,34 +82,6 @@ class Text:
         self.function = engine.compile(body if header is None else header.code)
 
 
-class Running:
-    """The script that the shard is running. Others can ask for it, and kill it, while it is suspended. That does not
-    happen to reads outside of a run."""
-
-    def __init__(self, name: bytes, keys: Sequence[bytes], args: Sequence[bytes], *, is_function: bool) -> None:
-        self.name = name
-        self.is_function = is_function
-        self.began_at = time.monotonic()
-        self.is_killed = False
-        self.keys = keys
-        self.args = args
-
-    @property
-    def command(self) -> list[bytes]:
-        """What its client has sent, or might have sent."""
-        name = b"FCALL" if self.is_function else b"EVALSHA"
-        return [name, self.name, b"%d" % len(self.keys), *self.keys, *self.args]
-
-    @property
-    def seconds(self) -> float:
-        return time.monotonic() - self.began_at
-
-    def busy(self) -> RespError:
-        """For those who have to wait for its end."""
-        kind = "FUNCTION" if self.is_function else "SCRIPT"
-        return RespError(f"BUSY Redis is busy running a script. You can only call {kind} KILL or SHUTDOWN NOSAVE.")
-
-
 class Scripts:
     """`db` is the shard's; `run_command` runs a command on any of its databases.
 
@@ -120,23 +91,15 @@ class Scripts:
            first. None: the records will tell
     """
 
-    def __init__(self, db: Db, run_command: Callable[[list[bytes], Db], Reply]) -> None:
+    def __init__(self, db: Db, run_command: Callable[[list[bytes], Db], Reply], settings: MachineSettings) -> None:
         self.libraries = Libraries(db)
-        self.surroundings: Surroundings = Alone()
-        self.refusal: Callable[[], Refusal | None] = lambda: None
-        self.user: bytes | None = None
-        self.clustered = False
-        self.busy_s = 0.0
-        """For so long others wait for a script; then they get an error. 0: for ever."""
         self.running: Running | None = None
-        self.run_command = run_command
+        self.host = ScriptHost(run_command, db)
+        self._settings = settings
         self._db = db
         self._engine: Engine | None = None
         self._texts: dict[bytes, Text] | None = None
         self._bytes = 0
-
-    def take_over(self, earlier: Scripts) -> None:
-        self.surroundings, self.refusal, self.busy_s = earlier.surroundings, earlier.refusal, earlier.busy_s
 
     @property
     def engine(self) -> Engine:
@@ -174,7 +137,7 @@ class Scripts:
                 self._make_room(sha)
             self._db.written.put(script_key(sha), body, TYPE)
             if tells:
-                self._db.when_applied(partial(self.surroundings.tell_shards, body))
+                self._db.when_applied(partial(self._settings.surroundings.tell_shards, body))
         return sha
 
     def counts(self) -> tuple[int, int, int]:
@@ -266,14 +229,14 @@ class Scripts:
         """Runs a script that was found, in `db`. `reads`: it may not write. Raises RespError."""
         texts = self._known()
         text = texts[sha] = texts.pop(sha)
-        script = self._script(db, text.flags, keys, reads=reads)
-        return self._run(db, self.engine, text.function, Running(sha, keys, args, is_function=False), script)
+        running = Running(sha, keys, args, is_function=False)
+        return self._run(db, self.engine, text.function, running, self._script(db, text.flags, running, reads=reads))
 
     def call(self, db: Db, name: bytes, keys: Sequence[bytes], args: Sequence[bytes], *, reads: bool) -> Reply:
         """The same for a function of a library."""
         function = self.libraries.functions[name.lower()]
-        script = self._script(db, function.flags, keys, reads=reads)
         running = Running(function.name, keys, args, is_function=True)
+        script = self._script(db, function.flags, running, reads=reads)
         return self._run(db, self.libraries.engine, function.function, running, script)
 
     def _run(self, db: Db, engine: Engine, function: Any, running: Running, script: Script) -> Reply:
@@ -293,22 +256,25 @@ class Scripts:
             raise self.running.busy()
         self.running.is_killed = True
 
-    def database(self, number: bytes) -> Db:
-        """As SELECT names it. Raises RespError."""
-        return self._db.database(database(number, DATABASES_MAX))
-
-    def _script(self, db: Db, flags: frozenset[bytes] | None, keys: Sequence[bytes], *, reads: bool) -> Script:
-        refusal = self.refusal()
+    def _script(self, db: Db, flags: frozenset[bytes] | None, running: Running, *, reads: bool) -> Script:
+        refusal, surroundings = self._settings.refusal(), self._settings.surroundings
         if flags is None:
-            return Script(self, db, refusal, reads=reads)
+            return Script(self.host, surroundings, running, db, refusal, reads=reads)
         if reads and NO_WRITES not in flags:
             raise errors.generic("Can not execute a script with write flag using *_ro command.")
         if refusal is not None and refusal.least <= Growth.ADDS and not flags & {NO_WRITES, ALLOW_OOM}:
             raise RespError(refusal.error.text)
-        script = Script(self, db, None if ALLOW_OOM in flags else refusal, reads=reads or NO_WRITES in flags)
-        if self.clustered:
+        script = Script(
+            self.host,
+            surroundings,
+            running,
+            db,
+            None if ALLOW_OOM in flags else refusal,
+            reads=reads or NO_WRITES in flags,
+        )
+        if self.host.clustered:
             if NO_CLUSTER in flags:
                 raise errors.generic("Can not run script on cluster, 'no-cluster' flag is set.")
             if ALLOW_CROSS_SLOT not in flags:
-                script.slots = set(map(slot_of, keys))
+                script.slots = set(map(slot_of, running.keys))
         return script

@@ -14,32 +14,20 @@ from __future__ import annotations
 
 from bisect import insort
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from respkv import errors
 from respkv.commands.core.table import resolve
 from respkv.commands.core.waiting import for_key, from_now_on, wait_of, without_group
+from respkv.keyspace.db import Db
 from respkv.keyspace.system import client_key, prefix_of
 from respkv.keyspace.values import LIST, SORTED_SET, STREAM
-from respkv.reply import NULL_ARRAY, Reply, RespError, Simple
+from respkv.reply import NULL_ARRAY, Reply, RespError
+from respkv.shard.protocol.blocking import UNKNOWN, WAITING, Block, Withdraw
 from respkv.shard.protocol.entry import decode_replies
 from respkv.shard.protocol.runs import command_of, sent_alike
 
-if TYPE_CHECKING:
-    from respkv.keyspace.db import Db
-
-BLOCK_OP: Final = b"\0block"
-"""`BLOCK_OP, node, number, arrived_ms, known, command...`. `known`: the sender knows whether entries up to this one
-have served the client; -1: it is new. The reply is what it gets, or `[WAITING, known, command...]`: up to that entry it
-was not served, and this is the command with which it waits."""
-WAITING: Final = Simple(b"waiting")
-WITHDRAW_OP: Final = b"\0withdraw"
-"""`WITHDRAW_OP, node, number, known`: the reply is `[reply]` if the client was served; else None, and it never will
-be."""
-UNKNOWN: Final = Simple(b"unknown")
-"""The reply to both if an entry may have served the client, behind `known` and before this replica began to listen."""
 _SERVED_MAX: Final = 10_000
-_DIGITS_MAX: Final = 20
 _TYPES: Final = {"list": LIST, "sorted-set": SORTED_SET, "stream": STREAM}
 
 Name = tuple[str, int]
@@ -91,12 +79,12 @@ class Lines:
 
     def block(self, args: list[bytes], db: Db, run: Callable[[list[bytes]], Reply]) -> Reply:
         """Runs the command of a client that may have to wait: the reply to `BLOCK_OP`."""
-        _, node, number, arrived_ms, known, *command = args
-        name, is_new = (node.decode(), int(number)), int(known) < 0
+        node, number, arrived_ms, known, command = Block.decode(args)
+        name, is_new = (node, number), known < 0
         if name in self._tickets:
             return [WAITING, db.engine.applied, *self._tickets[name].command]
         if not is_new:
-            served = self._reply_to(name, int(known))
+            served = self._reply_to(name, known)
             if served is not None:
                 known_reply: Reply = served if served is UNKNOWN else served[0]
                 return known_reply
@@ -112,19 +100,19 @@ class Lines:
         keys = [prefix_of(database) + key for key in dict.fromkeys(wait.keys)]
         if is_new:  # a command that is sent again has its stream ids resolved already
             command = sent_alike(command, from_now_on(db.database(database), words))
-        ticket = Ticket(int(arrived_ms), name, command, _TYPES[resolve(words).group], keys, wait.needs_group)
+        ticket = Ticket(arrived_ms, name, command, _TYPES[resolve(words).group], keys, wait.needs_group)
         self._come(ticket)
         self._changes.append((ticket, True))
         return [WAITING, db.engine.applied, *command]
 
     def withdraw(self, args: list[bytes]) -> Reply:
         """The reply to `WITHDRAW_OP`."""
-        _, node, number, known = args
-        name = node.decode(), int(number)
+        node, number, known = Withdraw.decode(args)
+        name = node, number
         if name in self._tickets:
             self._remove(self._tickets[name])
             return None
-        served: Reply = self._reply_to(name, int(known))
+        served: Reply = self._reply_to(name, known)
         return served
 
     def _reply_to(self, name: Name, known: int) -> Any:
@@ -201,19 +189,3 @@ class Lines:
         for ticket in [ticket for name, ticket in self._tickets.items() if name[0] == node]:
             self._leave(ticket)
         self._changes = [(ticket, came) for ticket, came in self._changes if ticket.name[0] != node]
-
-
-def is_possible(args: list[bytes], can_run: Callable[[list[bytes]], bool]) -> bool:
-    """Whether this is a `BLOCK_OP` or `WITHDRAW_OP` that can be run."""
-    numbers = args[2:4] if args[0] == WITHDRAW_OP else args[2:5]
-    if not all(text.removeprefix(b"-").isdigit() and len(text) < _DIGITS_MAX for text in numbers):
-        return False
-    if args[0] == WITHDRAW_OP:
-        return len(args) == 4
-    if len(args) < 6 or not can_run(args[5:]):
-        return False
-    command = command_of(args[5:])[1]
-    try:
-        return wait_of(command) is not None
-    except RespError:
-        return False

@@ -38,7 +38,7 @@ def change(leader: Leader, *commands: list[bytes]) -> list[object]:
 
 def test_a_change_names_the_version_that_it_replaces(leader: Leader, tmp_path: Path) -> None:
     told: list[tuple[bytes, SystemRecord]] = []
-    leader.machine.on_system = lambda name, record: told.append((name, record))
+    leader.machine.settings.on_system = lambda name, record: told.append((name, record))
     db = leader.machine.db
     assert db.system_record(NAME) == NONE
     assert change(leader, replaced(0, b"first")) == [1]
@@ -50,7 +50,7 @@ def test_a_change_names_the_version_that_it_replaces(leader: Leader, tmp_path: P
     assert told == expected
     with leading(tmp_path / "other", leader.entries) as other:
         told.clear()
-        other.machine.on_system = leader.machine.on_system
+        other.machine.settings.on_system = leader.machine.settings.on_system
         other.follow()
         assert told == expected
     assert db.system_record(b"other") == NONE

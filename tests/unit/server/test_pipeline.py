@@ -24,7 +24,7 @@ from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import COSTLY_S, Timekeeper
 from respkv.server.server import drop
 from respkv.server.session.bursts import Pushed, Singles
-from respkv.shard.pipeline.batcher import Gathering, Nobody
+from respkv.shard.pipeline.batcher import Batcher, Nobody
 from respkv.storage.cache import ReadCache
 from respkv.storage.errors import Damaged
 
@@ -41,11 +41,13 @@ def put(key: bytes, value: bytes = b"v") -> bytes:
     return command(b"SET", key, value)
 
 
-class Shard(Gathering):
+class Shard(Batcher):
     """A proposer that leads, and its machine."""
 
     def __init__(self) -> None:
-        super().__init__(lambda: 0.0)
+        super().__init__(lambda: 0.0, owner=self)
+        self.batcher = self
+        self.command_counts = [0, 0]
         self.lease = SimpleNamespace(lease_until=float("inf"))
         self.refusal: Any = None
         self.leads = self.serves_reads = True
@@ -59,9 +61,6 @@ class Shard(Gathering):
     @property
     def pending_bytes(self) -> int:
         return self.size
-
-    def begun(self) -> None:
-        pass
 
     def get_plain(self, slot: int, key: bytes) -> Any:
         assert slot == slot_of(key)

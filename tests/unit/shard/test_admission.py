@@ -10,9 +10,9 @@ import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.reply import RespError
-from respkv.shard.pipeline.admission import Refusal, growth_of, growth_of_runs, reduce, strictest
+from respkv.shard.pipeline.admission import Refusal, growth_of_runs, reduce, strictest
 from respkv.shard.pipeline.batcher import Caller, ClientBatch
-from respkv.shard.protocol.operations import EVICT_OP, EXPIRE_OP, SYSTEM_OP
+from respkv.shard.protocol.operations import EVICT_OP, EXPIRE_OP, SYSTEM_OP, growth_of
 from respkv.shard.protocol.runs import BY_OP, LongPut, Ops, Puts
 from respkv.shard.protocol.transaction import WATCH_OP, exec_args
 
@@ -85,7 +85,7 @@ def test_a_refused_batch_loses_what_asks_for_most_until_nothing_else_is_left() -
     batch = batch_of(client, [PUTS, Ops([DEL, INCR, RENAME]), LongPut(0, b"k", 3), again, Ops([GET])])
     batch.body = [b"abc"]
     assert reduce(batch, ERROR)
-    assert batch.runs == batch.encoded_runs == [Ops([DEL, RENAME]), again, Ops([GET])]
+    assert batch.runs == [Ops([DEL, RENAME]), again, Ops([GET])]
     assert (batch.body, client.puts, client.answers) == ([], ERROR, {1: ERROR})
     assert reduce(batch, ERROR)
     assert batch.runs == [Ops([DEL]), again, Ops([GET])]

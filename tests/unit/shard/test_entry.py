@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from respkv.reply import OK, RespError
-from respkv.shard.pipeline.batcher import Caller, ClientBatch, Gathering, Sink, finish, replace_command
+from respkv.shard.pipeline.batcher import Batcher, Caller, ClientBatch, Sink, finish, replace_command
 from respkv.shard.pipeline.reads import Read
 from respkv.shard.protocol.entry import (
     REPLIES_BYTES_MAX,
@@ -23,16 +23,9 @@ from respkv.shard.protocol.entry import (
     encode_replies,
     is_entry,
 )
-from respkv.shard.protocol.runs import Ops, Puts, count_ops, decode_runs, encode_puts_run, encode_runs
+from respkv.shard.protocol.runs import Ops, Puts, count_ops, decode_runs, encode_runs
 from respkv.storage.batch import CLEAR_FIELD, TOMBSTONE_FIELD
 from respkv.storage.record import CLEAR_RECORD, encode, encode_puts
-
-
-class Quiet(Gathering):
-    """Proposes nothing by itself."""
-
-    def begun(self) -> None:
-        pass
 
 
 def puts(*pairs: tuple[int, bytes, bytes]) -> Puts:
@@ -60,9 +53,7 @@ def test_an_entry_is_decoded_as_it_was_encoded_and_its_runs_are_columns_one_afte
     now_ms: int, writes: list[Any]
 ) -> None:
     origins = [Origin("n1", 1 << 47, encode_replies([1, None])), Origin("n2", 3, b"")]
-    wires = [encode_puts_run(run) if isinstance(run, Puts) else run for run in writes]
-    command = encode_entry(now_ms, origins, wires)
-    assert command == encode_entry(now_ms, origins, writes)
+    command = encode_entry(now_ms, origins, writes)
     assert is_entry(command)
     entry = decode_entry(command)
     assert (entry.now_ms, entry.origins) == (now_ms, origins)
@@ -99,17 +90,11 @@ def test_replies_travel_in_an_entry_unless_they_are_long() -> None:
 
 
 @given(all_runs)
-def test_runs_are_decoded_as_they_were_encoded_also_where_that_was_before(runs: list[Any]) -> None:
+def test_runs_are_decoded_as_they_were_encoded(runs: list[Any]) -> None:
     assert decode_runs(encode_runs(runs)) == runs
-    wires = [encode_puts_run(run) if isinstance(run, Puts) else run for run in runs]
-    assert encode_runs(wires) == encode_runs(runs)
-    assert [msgspec.msgpack.decode(wire, type=Puts) for wire in wires if isinstance(wire, msgspec.Raw)] == [
-        run for run in runs if isinstance(run, Puts)
-    ]
 
 
 GATHERED = st.one_of(
-    st.tuples(st.just("encoded"), all_puts),
     st.tuples(st.just("put"), st.tuples(st.integers(0, 16383), st.binary(max_size=9), st.binary(max_size=9))),
     st.tuples(st.just("write"), st.lists(st.binary(max_size=9), min_size=1, max_size=3)),
     st.tuples(st.just("seal"), st.none()),
@@ -117,31 +102,25 @@ GATHERED = st.one_of(
 
 
 @given(st.lists(GATHERED, max_size=12))
-def test_what_is_gathered_keeps_its_order_and_what_came_encoded_stays_so(steps: list[tuple[str, Any]]) -> None:
-    gathering, part, expected, encoded = Quiet(lambda: 0.0), Caller(), list[Any](), 0
+def test_the_batcher_keeps_the_order_of_writes(steps: list[tuple[str, Any]]) -> None:
+    batcher, part, expected = Batcher(lambda: 0.0), Caller(), list[Any]()
     batches = list[ClientBatch]()
     for what, content in steps:
         if what == "seal":
-            batches.append(gathering.seal())
-        elif what == "encoded":
-            gathering.put_encoded([part], content, encode_puts_run(content))
-            expected += zip(content.slots, content.keys, strict=True)
-            encoded += 1
+            batches.append(batcher.seal())
         elif what == "put":
-            gathering.join(part)
-            gathering.put(*content)
+            batcher.join(part)
+            batcher.put(*content)
             expected.append(content[:2])
         else:
-            gathering.write(part, 0, content)
+            batcher.write(part, 0, content)
             expected.append(content)
-    batches.append(gathering.seal())
+    batches.append(batcher.seal())
     found: list[Any] = []
     for batch in batches:
-        assert encode_runs(batch.encoded_runs) == encode_runs(batch.runs)
         for run in batch.runs:
             found += zip(run.slots, run.keys, strict=True) if isinstance(run, Puts) else run.commands
     assert found == expected
-    assert sum(isinstance(wire, msgspec.Raw) for batch in batches for wire in batch.encoded_runs) == encoded
 
 
 def test_only_commands_are_counted_for_replies() -> None:

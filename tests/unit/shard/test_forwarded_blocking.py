@@ -11,12 +11,14 @@ import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.reply import NULL_ARRAY, RespError
-from respkv.shard.pipeline.admission import growth_of, reduce
-from respkv.shard.pipeline.batcher import Gathering, Nobody
+from respkv.shard.pipeline.admission import reduce
+from respkv.shard.pipeline.batcher import Batcher, Nobody
 from respkv.shard.pipeline.blocked import Blocked
+from respkv.shard.protocol.blocking import BLOCK_OP, WAITING, WITHDRAW_OP
+from respkv.shard.protocol.operations import growth_of
 from respkv.shard.protocol.runs import AS_OP, Ops, sent_by
 from respkv.shard.protocol.transaction import exec_args
-from respkv.shard.state.wait_queues import BLOCK_OP, WAITING, WITHDRAW_OP
+from respkv.shard.state.local import LocalState
 from tests.support.one_leader import leading
 
 FULL = errors.misconf("no room")
@@ -24,17 +26,13 @@ BRPOP = [b"BRPOP", b"jobs", b"1"]
 EVAL = [b"EVAL", b"return 1", b"0"]
 
 
-class Follower(Gathering):
+class Follower(Batcher):
     """Collects the commands that a follower would forward."""
-
-    machine = None
 
     def __init__(self) -> None:
         super().__init__(lambda: 0.0)
         self.replies: list[Any] = []
-        self.blocked = Blocked(self, "n2")  # type: ignore[arg-type]
-
-    def begun(self) -> None: ...
+        self.blocked = Blocked(0, "n2", self, LocalState(None), send=lambda peer, message: True)
 
 
 def test_a_blocking_command_that_is_refused_gets_the_error_and_the_rest_of_its_batch_runs() -> None:

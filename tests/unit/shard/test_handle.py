@@ -17,7 +17,7 @@ from respkv.shard.pipeline.admission import Refusal
 from respkv.shard.pipeline.forward_server import Forwarded
 from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX
 from respkv.shard.protocol.large_values import LONG_BYTES
-from respkv.shard.protocol.messages import FORWARD, FORWARD_LONG, FORWARDED, READ
+from respkv.shard.protocol.messages import FORWARD, FORWARD_LONG, FORWARDED, READ, ForwardResponse
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.executor import DamagedCommand
 from respkv.storage.errors import Damaged
@@ -198,7 +198,7 @@ def test_another_node_waits_as_long_as_the_leader_says_that_it_is_busy(
     world.intercept = keep
     client = send(world, other)
     world.run_until(lambda: asked)
-    busy = Forwarded(leader.proposer, other.name, FORWARDED, asked[0][2], 1)
+    busy = Forwarded(leader.proposer.requests._responder, other.name, ForwardResponse, asked[0][2], 1)
     for _ in range(20):
         world.run(1.3)  # a busy node is late
         busy.postpone()
@@ -492,8 +492,8 @@ def test_a_batch_lost_with_its_link_is_not_proposed_behind_a_long_one_that_was_f
     world.relink(leader.name, origin.name)
     world.intercept = lambda source, target, message: message[0] != FORWARDED
     second = Client(origin.name, [b"second"], first)
-    origin.proposer.join(second)
-    origin.proposer.put(0, b"second", b"v" * LONG_BYTES)
+    origin.proposer.batcher.join(second)
+    origin.proposer.batcher.put(0, b"second", b"v" * LONG_BYTES)
     world.run_until(lambda: second.ended == 1)
     world.intercept = lambda source, target, message: True
     leader.group.transfer("c" if origin.name == "b" else "b")
@@ -512,8 +512,8 @@ def test_a_long_batch_lost_with_its_link_is_not_proposed_behind_one_whose_outcom
     origin = world.followers()[0]
     world.intercept = lambda source, target, message: message[0] not in {FORWARD, FORWARD_LONG}
     first = Client(origin.name, [b"first"])
-    origin.proposer.join(first)
-    origin.proposer.put(0, b"first", b"v" * (30 << 20))  # has more time
+    origin.proposer.batcher.join(first)
+    origin.proposer.batcher.put(0, b"first", b"v" * (30 << 20))  # has more time
     world.run(0.02)
     world.relink(leader.name, origin.name)
     held = {FORWARDED, APPEND}  # so that it is not found in the log, either

@@ -14,9 +14,18 @@ import pytest
 from respkv.keyspace.values import InDoubt
 from respkv.raft.messages import ACK
 from respkv.reply import LongBulk, RespError
-from respkv.shard.pipeline.forward_server import Forwarded
+from respkv.shard.pipeline.forward_server import Forwarded, Responder
+from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.protocol.large_values import LONG_BYTES
-from respkv.shard.protocol.messages import FAILED, FORWARDED, READ_DONE, REFUSED
+from respkv.shard.protocol.messages import (
+    FAILED,
+    FORWARDED,
+    READ_DONE,
+    REFUSED,
+    ForwardResponse,
+    ReadResponse,
+    Response,
+)
 from tests.support.raft_world import Client, Recorder, World, reads, writes
 from tests.support.worlds import idle, outcome, worlds
 
@@ -185,8 +194,8 @@ def test_a_long_write_waits_for_the_reads_before_it(make: Callable[..., World]) 
     assert leader.proposer is not None
     read = reads(leader)
     write = Client(leader.name, [b"x"], read)
-    leader.proposer.join(write)
-    leader.proposer.put(0, b"long", b"v" * LONG_BYTES)
+    leader.proposer.batcher.join(write)
+    leader.proposer.batcher.put(0, b"long", b"v" * LONG_BYTES)
     world.intercept = lambda source, target, message: message[0] != ACK
     world.run(0.1)
     world.intercept = lambda source, target, message: True
@@ -391,13 +400,15 @@ def test_a_long_value_for_which_there_is_no_descriptor_is_an_error_of_its_read_a
 
 
 @pytest.mark.parametrize(
-    ("kind", "told"), [(FORWARDED, [FAILED, "error"]), (READ_DONE, [REFUSED, ("b", 3)])], ids=["writes", "reads"]
+    ("kind", "told"),
+    [(ForwardResponse, (FORWARDED, 0, 7, FAILED, "error")), (ReadResponse, (READ_DONE, 0, 7, REFUSED, ("b", 3)))],
+    ids=["writes", "reads"],
 )
-def test_what_has_failed_takes_no_parts_of_long_values_along(kind: int, told: list[Any]) -> None:
-    proposer: Any = MagicMock(shard=0)
-    proposer.leader.return_value = ("b", 3)
-    part = Forwarded(proposer, "c", kind, 7, 2)
+def test_what_has_failed_takes_no_parts_of_long_values_along(kind: type[Response], told: tuple[Any, ...]) -> None:
+    leadership, send = MagicMock(shard=0), MagicMock()
+    leadership.leader.return_value = ("b", 3)
+    part = Forwarded(Responder(leadership, ServerHooks(), send), "c", kind, 7, 2)
     part.put(0, LongBulk(5, [b"value"]))
     part.fail(b"", "error")  # type: ignore[arg-type]
     part.done()
-    proposer.send.assert_called_once_with("c", (kind, 0, 7, *told))
+    send.assert_called_once_with("c", told)

@@ -41,9 +41,9 @@ def put(node: WorldNode, pairs: dict[bytes, int]) -> Client:
     client = Client(node.name, list(pairs))
     proposer = node.proposer
     assert proposer is not None
-    proposer.join(client)
+    proposer.batcher.join(client)
     for key, size in pairs.items():
-        proposer.put(0, key, bytes(size))
+        proposer.batcher.put(0, key, bytes(size))
     return client
 
 

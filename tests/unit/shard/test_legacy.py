@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from respkv.cluster.slots import slot_of
+from respkv.shard.protocol.legacy import Guarded
 from respkv.shard.protocol.operations import EXPIRE_OP
 from respkv.shard.protocol.runs import BY_OP, LongPut, Ops
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, exec_args
 from respkv.shard.state import legacy
-from respkv.shard.state.legacy import Guarded
 from respkv.shard.state.machine import Machine
 from tests.support.one_leader import Leader, T, leading, old_entry, ops, puts
 

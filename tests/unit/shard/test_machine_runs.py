@@ -58,7 +58,7 @@ def seen(leader: Leader) -> dict[str, Any]:
     assert isinstance(usage, Frequency)
     found = {
         "state": leader.digest()[:2],
-        "counts": (machine.hits, machine.misses),
+        "counts": (machine.lookups.hits, machine.lookups.misses),
         "uses": [usage.count(key) for key in (b"n", b"short", b"old", b"new")],
         "idle": db.idle_ms(b"old"),
         "raw": db.is_raw(b"short"),

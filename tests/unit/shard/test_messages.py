@@ -15,12 +15,13 @@ from respkv.raft import validation as raft_validation
 from respkv.raft.chunking import LAST, PIECE
 from respkv.raft.log import NO_OP, ShardLog
 from respkv.reply import LongBulk, OrderedSet, Pairs, RespError, Simple, Verbatim
-from respkv.shard.protocol import messages as validation
+from respkv.shard.protocol import messages as shard_messages
+from respkv.shard.protocol import validation
 from respkv.shard.protocol.entry import Origin, Written, encode_entry, encode_replies
+from respkv.shard.protocol.legacy import Guarded
 from respkv.shard.protocol.operations import EXPIRE_OP
 from respkv.shard.protocol.runs import LongPut, Ops, Puts, encode_runs
 from respkv.shard.protocol.transaction import EXEC_OP, Watched, exec_args
-from respkv.shard.state.legacy import Guarded
 from respkv.shard.state.machine import Machine
 from respkv.storage.batch import CLEAR_FIELD, TOMBSTONE_FIELD
 from respkv.storage.record import CLEAR_RECORD, encode_puts
@@ -52,7 +53,7 @@ def test_every_kind_of_message_has_a_shape() -> None:
         return {value for name, value in vars(module).items() if name.isupper() and type(value) is int}
 
     assert kinds(messages) == set(raft_validation.SHAPES)
-    assert {kind for kind in kinds(validation) if 20 <= kind < 30} == set(validation.SHAPES)
+    assert {kind for kind in kinds(shard_messages) if 20 <= kind < 30} == set(shard_messages.SHAPES)
 
 
 GOOD = [
@@ -275,11 +276,11 @@ def test_what_the_log_will_refuse_for_what_comes_before_is_no_bad_message() -> N
 )  # fmt: skip
 def test_what_no_client_can_be_sent_is_refused(outcome: list[Any]) -> None:
     with pytest.raises(BadMessage):
-        validation.check([validation.FORWARDED, 0, 1, *outcome])
+        shard_messages.parse([shard_messages.FORWARDED, 0, 1, *outcome])
 
 
 def test_outcomes_pass() -> None:
     replies = [b"x", 1, None, [Simple(b"OK"), {b"a": 1.5}, Pairs([(b"a", 1.5)]), OrderedSet([b"a"])]]
     for outcome in ([0, replies], [1, None], [1, ["n1", 4]], [2, RespError("X")]):
-        validation.check([validation.FORWARDED, 0, 1, *outcome])
-    validation.check([validation.READ_DONE, 0, 1, 0, [LongBulk(5, [])], [b"par", b"ts"]])
+        shard_messages.parse([shard_messages.FORWARDED, 0, 1, *outcome])
+    shard_messages.parse([shard_messages.READ_DONE, 0, 1, 0, [LongBulk(5, [])], [b"par", b"ts"]])

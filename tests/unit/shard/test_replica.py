@@ -116,11 +116,11 @@ def test_a_replica_that_begins_anew_keeps_what_was_set_and_counted(
 ) -> None:
     replica = make_replica(Journal.open(config.dir / "journal", [0]))
     damaged = replica.machine
-    damaged.slow_s, damaged.hits, damaged.misses = 0.5, 3, 2
+    damaged.settings.slow_s, damaged.lookups.hits, damaged.lookups.misses = 0.5, 3, 2
     replica._start_over()
     machine = replica.machine
     assert machine is not damaged
-    assert (machine.slow_s, machine.hits, machine.misses) == (0.5, 3, 2)
+    assert (machine.settings.slow_s, machine.lookups.hits, machine.lookups.misses) == (0.5, 3, 2)
 
 
 def test_what_a_snapshot_that_never_ended_has_left_is_removed_at_the_start(

@@ -12,10 +12,10 @@ import pytest
 from respkv import reply_limit
 from respkv.reply import OK, LongBulk, OrderedSet, PairMap, Pairs, RespError
 from respkv.reply_limit import backlog_full, size_of, too_large
+from respkv.shard.pipeline.backlog import Backlog, RunBudget
 from respkv.shard.pipeline.batcher import ClientBatch, Nobody
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.executor import EndedCommand
-from respkv.shard.state.reply_budget import Backlog, RunBudget
 from tests.support.one_leader import Leader, ops, transaction
 from tests.support.one_shard import OneShard
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from respkv.shard.protocol.blocking import BLOCK_OP, UNKNOWN, WAITING, WITHDRAW_OP
 from respkv.shard.protocol.entry import encode_replies
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state import wait_queues
-from respkv.shard.state.wait_queues import BLOCK_OP, UNKNOWN, WAITING, WITHDRAW_OP
 from tests.support.one_leader import Leader, leading
 
 PUSH = [b"RPUSH", b"k", b"a"]

@@ -1,0 +1,79 @@
+"""The internal operations that add a blocked client to the leader's wait queues and remove it again.
+
+A blocked client is identified by its node and a number that the node never reuses. `known` is the last log index up to
+which the sender knows that the client was not served, or -1 if no leader has queued the client yet.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from respkv.commands.core.waiting import wait_of
+from respkv.reply import RespError, Simple
+from respkv.shard.protocol.runs import command_of
+
+BLOCK_OP: Final = b"\0block"
+WITHDRAW_OP: Final = b"\0withdraw"
+WAITING: Final = Simple(b"waiting")
+UNKNOWN: Final = Simple(b"unknown")
+"""The reply to either operation if an entry after `known` may have served the client without the leader knowing it."""
+_DIGITS_MAX: Final = 20
+
+
+class Block(NamedTuple):
+    """Executes a blocking command, and queues its client if there is nothing to return.
+
+    The reply is that of the command, or `[WAITING, index, command...]`: the client was not served up to `index`, and
+    waits with this form of the command.
+    """
+
+    node: str
+    number: int
+    arrived_ms: int
+    known: int
+    command: list[bytes]
+
+    def encode(self) -> list[bytes]:
+        numbers = b"%d" % self.number, b"%d" % self.arrived_ms, b"%d" % self.known
+        return [BLOCK_OP, self.node.encode(), *numbers, *self.command]
+
+    @classmethod
+    def decode(cls, args: list[bytes]) -> Block:
+        _, node, number, arrived_ms, known, *command = args
+        return cls(node.decode(), int(number), int(arrived_ms), int(known), command)
+
+
+class Withdraw(NamedTuple):
+    """Removes a client from the wait queues. The reply is `[reply]` if it was served, or None if it never will be."""
+
+    node: str
+    number: int
+    known: int
+
+    def encode(self) -> list[bytes]:
+        return [WITHDRAW_OP, self.node.encode(), b"%d" % self.number, b"%d" % self.known]
+
+    @classmethod
+    def decode(cls, args: list[bytes]) -> Withdraw:
+        _, node, number, known = args
+        return cls(node.decode(), int(number), int(known))
+
+
+def is_valid_block(args: list[bytes], can_run: Callable[[list[bytes]], bool]) -> bool:
+    """Whether `args` is a well-formed `Block` of a blocking command that `can_run` accepts."""
+    if len(args) < 6 or not _are_integers(args[2:5]) or not can_run(args[5:]):
+        return False
+    try:
+        return wait_of(command_of(args[5:])[1]) is not None
+    except RespError:
+        return False
+
+
+def is_valid_withdraw(args: list[bytes]) -> bool:
+    """Whether `args` is a well-formed `Withdraw`."""
+    return len(args) == 4 and _are_integers(args[2:])
+
+
+def _are_integers(words: list[bytes]) -> bool:
+    return all(word.removeprefix(b"-").isdigit() and len(word) < _DIGITS_MAX for word in words)

@@ -1,0 +1,89 @@
+"""Tracks which state machine of a shard applies entries on this node, and which one serves reads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from copy import copy
+from typing import Literal
+
+from respkv.keyspace.collections.encodings import Encodings
+from respkv.keyspace.events import Observer
+from respkv.keyspace.usage import Usage
+from respkv.shard.state.machine import Machine
+from respkv.storage.cache import ReadCache
+
+GetPlain = Callable[[int, bytes], bytes | Literal[False] | None]
+"""Looks up a plain string by slot and key. Returns None for a missing key, and False if the slow path must answer."""
+
+_NO_CACHE = ReadCache(0)
+
+
+def _needs_slow_path(slot: int, key: bytes) -> Literal[False]:
+    return False
+
+
+class LocalState:
+    """This node's state of one shard. Both machines are None if the node holds no replica.
+
+    Attributes:
+        writer: the machine that executes commands and applies entries.
+        reader: the machine that serves reads. It is `writer`, except while a run is suspended; the run then keeps the
+            observer, access tracking and encodings with which it began.
+        get_plain, at_hand: the fast paths for GET, with and without disk access.
+        on_change: called after `reader` or a fast path may have changed.
+    """
+
+    def __init__(self, machine: Machine | None) -> None:
+        self.on_change: Callable[[], None] = lambda: None
+        self._observer: Observer | None = None
+        self._usage: Usage | None = None
+        self._encodings = Encodings()
+        self.use(machine)
+
+    def use(self, machine: Machine | None) -> None:
+        """Replaces the state, for example after a snapshot was installed."""
+        self.writer = machine
+        self._avoids_plain_reads = False
+        self.read_from(machine)
+
+    def read_from(self, machine: Machine | None) -> None:
+        """Makes `machine` serve reads, and gives it the current settings."""
+        self.reader = machine
+        self.get_plain: GetPlain = _needs_slow_path
+        self.at_hand = _NO_CACHE.at_hand
+        if machine is not None:
+            self._configure(machine)
+        self.on_change()
+
+    def _configure(self, machine: Machine) -> None:
+        observer, usage = self._observer, self._usage
+        if observer is not None and machine is not self.writer:  # the original holds the suspended run's events
+            observer = copy(observer)
+            observer.clear()
+        machine.db.observer, machine.db.usage, machine.db.encodings = observer, usage, self._encodings
+        if self._avoids_plain_reads:
+            return
+        if usage is None:
+            self.get_plain, self.at_hand = machine.get_plain, machine.cache.at_hand
+        else:  # a cache hit would not be counted as an access
+            self.get_plain = usage.noting(machine.get_plain)
+
+    def observe(self, observer: Observer | None) -> None:
+        """Reports applied changes to `observer` from now on. None stops reporting."""
+        self._observer = observer
+        self.read_from(self.reader)
+
+    def track_usage(self, usage: Usage | None) -> None:
+        """Records key accesses in `usage` from now on, for an LRU or LFU policy. None stops recording."""
+        self._usage = usage
+        self.read_from(self.reader)
+
+    def set_encodings(self, encodings: Encodings) -> None:
+        """Sets the size limits of the compact encodings."""
+        self._encodings = encodings
+        self.read_from(self.reader)
+
+    def avoid_plain_reads(self) -> None:
+        """Disables the fast paths until the next `use`: only the slow path leaves corrupt values to another replica."""
+        self._avoids_plain_reads = True
+        self.read_from(self.reader)
