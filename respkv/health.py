@@ -20,8 +20,8 @@ from respkv.admin.client import Address, connect
 from respkv.config import Config, ConfigError, load
 from respkv.config.environment import CONFIG_VARIABLE
 from respkv.net import tls
+from respkv.system import platform
 
-COMMAND_LINE: Final = Path("/proc/1/cmdline")
 TIMEOUT_S: Final = 3.0
 _RESPONSE_BYTES_MAX: Final = 4096
 
@@ -70,10 +70,7 @@ def own_host() -> str:
 
 def _container_command() -> list[str] | None:
     """Returns the command line of process 1 if that is a node."""
-    try:
-        command = COMMAND_LINE.read_text(errors="surrogateescape").removesuffix("\0").split("\0")
-    except OSError:
-        return None
+    command = platform.command_line(1) or []
     is_node = "server" in command[1:] and "respkv" in command[command.index("server") - 1]
     return command if is_node else None
 

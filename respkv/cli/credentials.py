@@ -9,12 +9,12 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Collection, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
 from respkv.config import options
+from respkv.system import platform
 
 # Outside the RESPKV_ prefix, which holds the options of a node.
 AUTH_VARIABLE: Final = "RESPKVCLI_AUTH"
@@ -22,7 +22,6 @@ SOURCE_AUTH_VARIABLE: Final = "RESPKVCLI_SOURCE_AUTH"
 
 _URL_PASSWORD: Final = re.compile(r"(?:[^:@]*://?)?[^:@]*:(.+)@|.*[?&]password=(.+)", re.DOTALL)
 _PASSWORD_FLAG: Final = re.compile(r"-a|--.*(pass|secret|auth$).*")  # also those that are misspelled, or of redis-cli
-_ARG_START_FIELD: Final = 45  # of /proc/PID/stat, counted from the field after the command name
 
 
 def with_password(url: str, variable: str = AUTH_VARIABLE) -> str:
@@ -66,11 +65,4 @@ def redacted(message: str, words: Sequence[str]) -> str:
 
 def hide_from_process_list(keep: Collection[str] = ()) -> None:
     """Overwrites the passwords in this process's arguments. Does nothing on a system without Linux's /proc."""
-    with suppress(OSError, IndexError):
-        before = Path("/proc/self/cmdline").read_bytes()
-        after = os.fsencode("\0".join(masked(os.fsdecode(before).split("\0"), keep)))
-        if after != before and len(after) == len(before):
-            start = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[_ARG_START_FIELD])
-            with Path("/proc/self/mem").open("r+b", buffering=0) as memory:
-                memory.seek(start)
-                memory.write(after)
+    platform.rewrite_command_line(lambda words: masked(words, keep))

@@ -30,6 +30,7 @@ from respkv.cli.words import complain, counted, progress
 from respkv.config import ConfigError
 from respkv.fileio.disk import naming
 from respkv.printable import printable
+from respkv.system import platform
 
 _NICE: Final = 5  # a backup can wait while nodes on the same machine cannot
 _IDLE_S: Final = 0.02
@@ -226,7 +227,7 @@ def run_export(path: Path, url: str) -> int:
     try:
         with naming(path), unfinished.open("wb") as output:
             count = _export(output, url, str(path))
-            os.fsync(output.fileno())
+            platform.sync_all(output.fileno())
         unfinished.rename(path)
     except ClientError as error:
         return _failed(error)

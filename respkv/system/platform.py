@@ -7,6 +7,7 @@ optimization or a statistic. Each docstring states its fallback.
 from __future__ import annotations
 
 import ctypes
+import errno
 import fcntl
 import os
 import resource
@@ -14,7 +15,7 @@ import socket
 import struct
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -25,6 +26,7 @@ _PR_SET_THP_DISABLE: Final = 41
 _TCP_INFO_BYTES: Final = 136
 _TCP_INFO_BYTES_ACKED: Final = 120  # offset in struct tcp_info; bytes_received follows it
 _TCP_LISTEN: Final = "0A"  # the state column of /proc/net/tcp
+_STAT_ARG_START: Final = 45  # index in /proc/PID/stat, counted from the field after the command name
 _DARWIN_OPEN_MAX: Final = 10_240
 
 # -- time
@@ -70,6 +72,26 @@ def prefetch(fd: int, offset: int, size_bytes: int) -> None:
     """Asks the kernel to read part of a file into the page cache. The fallback does nothing."""
     if hasattr(os, "posix_fadvise"):
         os.posix_fadvise(fd, offset, size_bytes, os.POSIX_FADV_WILLNEED)
+
+
+def data_ranges(fd: int, start: int, end: int) -> Iterator[tuple[int, int]]:
+    """Yields the parts of a file between `start` and `end` that are not holes, so that callers need not read holes.
+
+    The fallback yields the whole range. It is used on every system but Linux, because recovery must not skip data and
+    SEEK_DATA is not specified identically everywhere.
+    """
+    if sys.platform == "linux":
+        try:
+            while start < end and (data_start := os.lseek(fd, start, os.SEEK_DATA)) < end:
+                start = os.lseek(fd, data_start, os.SEEK_HOLE)
+                yield data_start, min(start, end)
+        except OSError as error:
+            if error.errno == errno.ENXIO:  # the rest of the file is a hole; otherwise holes are not supported
+                return
+        else:
+            return
+    if start < end:
+        yield start, end
 
 
 def is_open_elsewhere(fd: int) -> bool:
@@ -149,9 +171,24 @@ def has_listener(port: int) -> bool:
 def command_line(pid: int) -> list[str] | None:
     """The arguments of a process, or None if /proc does not show them."""
     try:
-        return os.fsdecode((PROC / str(pid) / "cmdline").read_bytes()).rstrip("\0").split("\0")
+        return os.fsdecode((PROC / str(pid) / "cmdline").read_bytes()).removesuffix("\0").split("\0")
     except OSError:
         return None
+
+
+def rewrite_command_line(rewrite: Callable[[list[str]], list[str]]) -> None:
+    """Replaces this process's arguments in the process list with `rewrite(arguments)`, which must keep their length.
+
+    The fallback does nothing.
+    """
+    with suppress(OSError, IndexError):
+        before = (PROC / "self/cmdline").read_bytes()
+        after = os.fsencode("\0".join(rewrite(os.fsdecode(before).split("\0"))))
+        if after != before and len(after) == len(before):
+            start = int((PROC / "self/stat").read_bytes().rpartition(b")")[2].split()[_STAT_ARG_START])
+            with (PROC / "self/mem").open("r+b", buffering=0) as memory:
+                memory.seek(start)
+                memory.write(after)
 
 
 def thread_usage() -> resource.struct_rusage:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import ast
 import fcntl
 import os
 import resource
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -19,6 +21,8 @@ LINUX_ONLY = {
     "resource": ["RUSAGE_THREAD"],
     "fcntl": ["F_SETLEASE"],
 }
+
+DIFFERENT_ON_MACOS = {"fsync", "ru_maxrss", "SEEK_DATA", "SEEK_HOLE", "CDLL", "TCP_KEEPINTVL", "TCP_KEEPCNT"}
 
 # Runs at the start of each Python process: removes the names above and makes everything under /proc look absent.
 SITECUSTOMIZE = f"""
@@ -50,6 +54,20 @@ def test_an_embedded_server_keeps_its_data_without_linux_calls(tmp_path: Path, m
         assert info["total_net_input_bytes"] == 0
     with server, server.client() as client:
         assert client.get("key:3") == b"39 " * 30_000
+
+
+def test_only_the_platform_module_uses_linux_calls() -> None:
+    names = {name for names in LINUX_ONLY.values() for name in names} | DIFFERENT_ON_MACOS
+    found = [
+        f"{file}:{node.lineno}"
+        for file in Path(respkv.__file__).parent.rglob("*.py")
+        if file != Path(platform.__file__)
+        for node in ast.walk(ast.parse(file.read_text()))
+        if (isinstance(node, ast.Attribute) and node.attr in names)
+        or (isinstance(node, ast.alias) and node.name in names)
+        or (isinstance(node, ast.Constant) and str(node.value).startswith("/proc"))
+    ]
+    assert found == []
 
 
 def test_syncs_use_fullfsync_where_fdatasync_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -84,3 +102,17 @@ def test_the_descriptor_limit_falls_back_to_open_max(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(resource, "getrlimit", lambda _resource: (256, resource.RLIM_INFINITY))
     monkeypatch.setattr(resource, "setrlimit", setrlimit)
     assert platform.raise_descriptor_limit(1 << 20) == 10_240
+
+
+@pytest.mark.parametrize("system", ["linux", "darwin"])
+def test_data_ranges_cover_all_data(system: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(platform, "sys", SimpleNamespace(platform=system))
+    with (tmp_path / "sparse").open("w+b") as file:
+        file.truncate(4 << 20)
+        for offset in (10, 2 << 20):
+            os.pwrite(file.fileno(), b"data", offset)
+        ranges = list(platform.data_ranges(file.fileno(), 5, 4 << 20))
+        found = b"".join(os.pread(file.fileno(), end - start, start) for start, end in ranges)
+        assert found.replace(b"\0", b"") == b"datadata"
+        assert system == "linux" or ranges == [(5, 4 << 20)]
+        assert list(platform.data_ranges(file.fileno(), 5, 5)) == []

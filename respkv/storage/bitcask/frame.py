@@ -35,8 +35,6 @@ A frame is whole when its header holds and its records, each with its own checks
 
 from __future__ import annotations
 
-import errno
-import os
 from collections.abc import Iterator
 from struct import Struct
 from typing import NamedTuple
@@ -148,19 +146,3 @@ def find_headers(buffer: Contents | bytes, seed: int, start: int, end: int) -> I
             if frame is not None:
                 yield frame
         at = buffer.find(prefix, at + 1, end)
-
-
-def data_ranges(fd: int, start: int, end: int) -> Iterator[tuple[int, int]]:
-    """The parts of `start..end` of the file that are not holes, so that a sparse tail costs no reading."""
-    while start < end:
-        try:
-            at = os.lseek(fd, start, os.SEEK_DATA)
-            stop = os.lseek(fd, at, os.SEEK_HOLE)
-        except OSError as error:
-            if error.errno != errno.ENXIO:  # a file system that cannot tell: everything is data
-                yield start, end
-            return  # nothing but a hole up to the end of the file
-        if at >= end:
-            return
-        yield at, min(stop, end)
-        start = stop

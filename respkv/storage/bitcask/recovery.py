@@ -34,7 +34,6 @@ from respkv.storage.bitcask.frame import (
     FRAME_HEAD_BYTES,
     FileHead,
     Frame,
-    data_ranges,
     decode_head,
     find_headers,
     frames,
@@ -43,6 +42,7 @@ from respkv.storage.bitcask.keydir import Keydir
 from respkv.storage.columns import read_all
 from respkv.storage.errors import Damaged
 from respkv.storage.formats import refuse_newer
+from respkv.system import platform
 
 log = structlog.get_logger(__name__)
 
@@ -229,10 +229,10 @@ class Recovery:
 
     def _headers_behind(self, position: int) -> Iterator[Frame]:
         file = self.files[position]
-        for start, end in data_ranges(file.fd, file.length, file.size):
+        for start, end in platform.data_ranges(file.fd, file.length, file.size):
             yield from find_headers(file.contents(), file.seed, max(start - FRAME_HEAD_BYTES, file.length), end)
         for other in self.files[position + 1 :]:
-            for start, end in data_ranges(other.fd, FILE_HEAD_BYTES, other.size):
+            for start, end in platform.data_ranges(other.fd, FILE_HEAD_BYTES, other.size):
                 yield from find_headers(other.contents(), other.seed, start, end)
         for name in self._headless:
             yield from self._headers_without_head(name)
@@ -315,7 +315,7 @@ class Recovery:
 
 def _is_zero(fd: int, contents: Contents, start: int) -> bool:
     """Whether the file holds nothing but zeros from `start` on."""
-    for at, end in data_ranges(fd, start, len(contents)):
+    for at, end in platform.data_ranges(fd, start, len(contents)):
         for chunk in range(at, end, _COPY_BYTES):
             if contents[chunk : min(chunk + _COPY_BYTES, end)].strip(b"\0"):
                 return False
