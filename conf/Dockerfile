@@ -4,19 +4,19 @@
 #   docker run --rm -p 127.0.0.1:6379:6379 -v respkv:/data respkv
 #   redis-cli ping
 #
-# This serves the clients of this machine, and containers on the same network. Docker alone decides who else gets in: with
-# `-p 6379:6379` everybody who reaches this machine, whatever its firewall says. So give a password then:
+# This serves local clients and containers on the same network. Only Docker restricts access: `-p 6379:6379` admits
+# everyone who can reach this machine, regardless of its firewall. Set a password in that case:
 #
 #   docker run --rm -p 6379:6379 -e RESPKV_REQUIREPASS=... -v respkv:/data respkv
 #
-# Options are variables (`-e RESPKV_MAXMEMORY=1gb`) or flags (`respkv server --port 7000`). With a configuration file of
-# yours, `respkv server --config FILE`, clients from outside need a password unless it says `protected-mode = "no"`.
+# Set options with variables (`-e RESPKV_MAXMEMORY=1gb`) or flags (`respkv server --port 7000`). With your own file
+# (`respkv server --config FILE`), outside clients need a password unless the file sets `protected-mode = "no"`.
 #
-# Clients of a Redis Cluster use port 7379. Publish it under the same number; if clients reach the container by another
-# address than its own, as through `-p`, tell them by RESPKV_CLUSTER_ANNOUNCE_IP.
+# Redis Cluster clients use port 7379. Publish it under the same number. If clients reach the container at an address
+# other than its own, as with `-p`, announce that address with RESPKV_CLUSTER_ANNOUNCE_IP.
 #
-# The node runs as user 6379. A directory of the host in the place of the volume must belong to that user
-# (`install -d -o 6379 DIR`), or to the one that `--user` names. Nothing but /data is written: `--read-only` works.
+# The node runs as user 6379. A host directory mounted instead of the volume must belong to that user
+# (`install -d -o 6379 DIR`) or to the one given with `--user`. Only /data is written, so `--read-only` works.
 FROM python:3.13-slim AS build
 WORKDIR /src
 COPY pyproject.toml README.md LICENSE ./
@@ -24,7 +24,7 @@ COPY respkv ./respkv
 RUN python -m venv /opt/respkv && /opt/respkv/bin/pip install --no-cache-dir .
 
 FROM python:3.13-slim
-# Of group root, as which `--user 1000` and platforms that choose the user run it.
+# /data belongs to group root, because `--user 1000` and platforms that assign a user id run with that group.
 RUN useradd --system --uid 6379 --home-dir /data respkv && install -d -o respkv -g root -m 0770 /data
 COPY --from=build /opt/respkv /opt/respkv
 COPY conf/image.toml /etc/respkv/respkv.toml

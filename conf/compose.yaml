@@ -3,9 +3,9 @@
 #   RESPKV_CLUSTER_SECRET=$(openssl rand -hex 32) docker compose -f conf/compose.yaml up --build
 #   redis-cli -p 6379
 #
-# Keep the same secret for later starts. The cluster view gives clients the names n1, n2 and n3, which resolve inside the
-# network `respkv` only; from outside use the standalone view. Only this machine reaches the published ports; set
-# RESPKV_REQUIREPASS before others do.
+# Keep the same secret for later starts. The cluster view announces the names n1, n2 and n3, which resolve only inside
+# the `respkv` network; from outside, use the standalone view. The ports are published to this machine only; set
+# RESPKV_REQUIREPASS before exposing them.
 name: respkv
 
 x-node: &node
@@ -28,7 +28,7 @@ x-environment: &environment
   RESPKV_CLUSTER_ID: compose
   RESPKV_CLUSTER_SECRET: ${RESPKV_CLUSTER_SECRET:-${RESPKV_SECRET:?set RESPKV_CLUSTER_SECRET as shown above}}
   RESPKV_REQUIREPASS: ${RESPKV_REQUIREPASS:-}
-  RESPKV_CLUSTER_SHARDS: "3"  # spreads the load; with one, transactions take any keys
+  RESPKV_CLUSTER_SHARDS: "3"  # spreads the load; with one shard, transactions can use any keys
   RESPKV_CLUSTER_REPLICAS: "3"
   RESPKV_CLUSTER_NODES: n1=n1:6379,n2=n2:6379,n3=n3:6379
   RESPKV_METRICS_PORT: "9121"

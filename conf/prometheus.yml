@@ -1,4 +1,4 @@
-# Scrapes every node's metrics-port. The names are those of compose.yaml; put your own addresses there.
+# Scrapes every node's metrics-port. The targets match compose.yaml; replace them with your own addresses.
 global:
   scrape_interval: 5s
 

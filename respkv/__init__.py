@@ -1,8 +1,8 @@
-"""A Redis-protocol server whose state you can trust."""
+"""A sharded, replicated, durable and linearizable server for the Redis protocol."""
 
 from __future__ import annotations
 
-TYPE_CHECKING = False  # `typing` may be a file of the working directory: see `respkv.__main__`
+TYPE_CHECKING = False  # a file in the working directory could shadow `typing`; see `respkv.__main__`
 if TYPE_CHECKING:
     from typing import Any
 
@@ -11,11 +11,11 @@ if TYPE_CHECKING:
 
 __version__ = "0.2.0"
 REDIS_VERSION = "7.4.0"
-"""Whose commands and options clients may count on."""
+"""The Redis version whose commands and options clients can rely on."""
 
 
 def __getattr__(name: str) -> Any:
-    """Imports what programs use when they use it: a node needs none of it."""
+    """Imports the embedding API on first use, since a node does not need it."""
     if name not in ("Server", "ServerError"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module

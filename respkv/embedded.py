@@ -1,10 +1,10 @@
-"""`respkv.Server`: a node for one program, in a process of its own that ends with the program.
+"""`respkv.Server`: runs a node in a child process that exits with the calling program.
 
-The node's standard input is a socket to which the program never writes. When the program ends, however that happens,
-the system closes it, and the node stops. A fork of the program may keep the socket open, so the node also checks its
+The node's standard input is a socket to which the program never writes. When the program exits for any reason, the
+kernel closes the socket and the node stops. A fork of the program may keep the socket open, so the node also checks its
 parent's process id.
 
-The node reports on the same socket that it listens, so starting does not depend on passwords, TLS or ACL rules.
+The node reports on the same socket that it is listening, so startup does not depend on passwords, TLS or ACL rules.
 Secret options reach it through its environment, because every user of the machine can read its arguments.
 """
 
@@ -37,32 +37,34 @@ if TYPE_CHECKING:
 
 HOST: Final = "127.0.0.1"
 LOG: Final = "respkv.log"
-_TRIES: Final = 5  # with other ports, if somebody takes one of them first
+_TRIES: Final = 5  # attempts with new ports, in case another process takes one first
 START_TIMEOUT_S: Final = 600.0  # opening a large directory takes minutes
 STOP_TIMEOUT_S: Final = 30.0
 _REMOVE: Final = "import shutil, sys; shutil.rmtree(sys.argv[1], ignore_errors=True)"
-_LOOK_S: Final = 1.0
+_POLL_S: Final = 1.0
 _open_channels: set[socket.socket] = set()  # keeps a node running when its `Server` is garbage collected
 
 
 class ServerError(Exception):
-    """The server did not start; the text is what it has said."""
+    """The server failed to start. The message is its error output."""
 
 
 class Server:
-    """A server of Redis's protocol. It is ready when the constructor returns, and ends with `stop`, or with a `with`.
+    """A Redis-protocol server in a child process. It is ready when the constructor returns.
+
+    Stop it with `stop`, or use it as a context manager:
 
         with respkv.Server() as server:
             redis.Redis.from_url(server.url).set("greeting", "hello")
 
     Args:
-        directory: where it keeps its data. Without one they are gone with it.
-        port: 0 is any that is free.
-        options: those of docs/configuration.md, such as `maxmemory="100mb"` or `appendfsync="no"`; several words or
-            lines may be a list, and None is no option. `dir` is the same as `directory`.
+        directory: the data directory. By default a temporary one is used, and removed when the server stops.
+        port: the client port; 0 picks a free one.
+        options: any option of docs/configuration.md, such as `maxmemory="100mb"` or `appendfsync="no"`. A multi-word or
+            multi-line value may be a list, and None leaves an option unset. `dir` is an alias of `directory`.
 
     Raises:
-        ServerError: it did not start.
+        ServerError: the server failed to start.
     """
 
     def __init__(self, directory: str | os.PathLike[str] | None = None, *, port: int = 0, **options: Any) -> None:
@@ -71,16 +73,18 @@ class Server:
         self.directory = Path(tempfile.mkdtemp(prefix="respkv-") if directory is None else directory)
         self.port = port
         self._options = {name.replace("_", "-"): _text(value) for name, value in options.items() if value is not None}
-        self._has_own_port = port == 0
+        self._picks_port = port == 0
         self._process: subprocess.Popen[bytes] | None = None
         self._channel: socket.socket | None = None
-        self._program = os.getpid()
+        self._parent_pid = os.getpid()
         self.start()
 
     @property
     def url(self) -> str:
-        """For any client: `redis://127.0.0.1:port`, or `unix://path` if there is an option `unixsocket`; with the
-        password, if `requirepass` is one."""
+        """The URL for clients: `redis://127.0.0.1:port`, or `unix://path` if `unixsocket` is set.
+
+        It includes the password if `requirepass` is set.
+        """
         return self._url(self._config.requirepass)
 
     def _url(self, password: str = "") -> str:
@@ -96,20 +100,22 @@ class Server:
         return replace(address, password=config.requirepass, tls=tls.for_tools(config))
 
     def client(self, **options: Any) -> redis.Redis:
-        """A client of redis-py, with `options` of that. Raises ImportError where it is not installed."""
+        """Returns a redis-py client, created with `options`. Raises ImportError if redis-py is not installed."""
         import redis
 
         return redis.Redis.from_url(self._url() if "password" in options else self.url, **options)
 
     def async_client(self, **options: Any) -> redis.asyncio.Redis:
-        """The same for asyncio."""
+        """Returns an asyncio redis-py client, created with `options`. Raises ImportError like `client`."""
         import redis.asyncio
 
         return redis.asyncio.Redis.from_url(self._url() if "password" in options else self.url, **options)
 
     def start(self) -> None:
-        """Starts it again after `stop`, with the same port; what was in a temporary directory is gone. Does nothing
-        while it runs."""
+        """Restarts the server on the same port after `stop`; does nothing while it is running.
+
+        The data of a temporary directory does not survive `stop`.
+        """
         if self._process is not None and self._process.poll() is None:
             return
         try:
@@ -117,7 +123,7 @@ class Server:
         except (OSError, ConfigError) as error:
             self.stop()
             raise ServerError(str(error)) from None
-        except BaseException:  # Ctrl-C, too
+        except BaseException:  # including KeyboardInterrupt
             self.stop()
             raise
 
@@ -127,7 +133,7 @@ class Server:
             try:
                 self._launch(ports)
             except ServerError as error:
-                if not (tries_left and self._has_own_port and "Address already in use" in str(error)):
+                if not (tries_left and self._picks_port and "Address already in use" in str(error)):
                     raise
                 self.port = 0
             else:
@@ -139,7 +145,7 @@ class Server:
         names = ("port", "cluster-port", "peer-port")
         given = {"dir": str(self.directory), **dict(zip(names, map(str, ports), strict=True)), **self._options}
         self._config = load(environ={}, flags=given)
-        self.directory = self._config.dir.absolute()  # without `~`, and wherever the program goes
+        self.directory = self._config.dir.absolute()  # `~` is expanded, and a later chdir has no effect
         self.directory.mkdir(parents=True, exist_ok=True)
         flags, environment = _flags_and_environment(given)
         temporary = str(self.directory) if self._is_temporary else ""
@@ -147,19 +153,19 @@ class Server:
         self._channel, theirs = socket.socketpair()
         _open_channels.add(self._channel)
         with theirs, log.open("ab") as output:
-            began = output.tell()
+            log_offset = output.tell()
             self._process = process = subprocess.Popen(
                 launch.command("respkv.embedded", temporary, "server", *flags),
                 stdin=theirs.fileno(), stdout=output, stderr=output, start_new_session=True, env=environment,
             )  # fmt: skip
         if not _wait_until_listening(process, self._channel):
-            logged = log.read_bytes()[began:].decode(errors="replace").strip()
+            logged = log.read_bytes()[log_offset:].decode(errors="replace").strip()
             raise ServerError(logged or f"the node exited with status {process.returncode}")
 
     def stop(self) -> None:
         """Stops the node and waits for it; acknowledged writes are on disk. A node that has not exited after
         `STOP_TIMEOUT_S` is killed. Does nothing in a process that the program has forked."""
-        if os.getpid() != self._program:
+        if os.getpid() != self._parent_pid:
             return
         self._end_process()
         if self._is_temporary:
@@ -190,7 +196,7 @@ class Server:
 
 
 def _text(value: object) -> str:
-    """An option as its flag takes it."""
+    """Formats an option's value for its flag."""
     if isinstance(value, bool):
         return "yes" if value else "no"
     return "\n".join(map(str, value)) if isinstance(value, (list, tuple)) else str(value)
@@ -207,19 +213,19 @@ def _flags_and_environment(given: dict[str, str]) -> tuple[list[str], dict[str, 
 def _wait_until_listening(process: subprocess.Popen[bytes], channel: socket.socket) -> bool:
     """Waits for the node's report on `channel`; returns False if it exits instead. Raises ServerError on a timeout."""
     deadline = time.monotonic() + START_TIMEOUT_S
-    channel.settimeout(_LOOK_S)  # a fork of the program may hold the other end open after the node has exited
+    channel.settimeout(_POLL_S)  # a fork of the program may hold the other end open after the node has exited
     while process.poll() is None:
         if time.monotonic() > deadline:
             raise ServerError(f"the node did not start within {START_TIMEOUT_S:g} seconds")
         with suppress(TimeoutError, subprocess.TimeoutExpired):
             if channel.recv(1):
                 return True
-            process.wait(_LOOK_S)
+            process.wait(_POLL_S)
     return False
 
 
 def _free_ports(wanted: int) -> list[int]:
-    """`wanted`, or a free one instead of 0, and two more."""
+    """Returns three ports: `wanted`, or a free port if that is 0, and two more free ports."""
     with ExitStack() as sockets:
         found = [wanted] if wanted else []
         while len(found) < 3:
@@ -228,11 +234,14 @@ def _free_ports(wanted: int) -> list[int]:
     return found
 
 
-def _end_with(program: int, temporary: str | None) -> None:
-    """Ends this node when `program` has ended, or has let go of it. Nobody misses what is temporary: then the node
-    becomes the process that removes it, at once and whatever it is doing."""
-    while os.getppid() == program:
-        if select.select([sys.stdin], [], [], _LOOK_S)[0]:  # the socket is closed
+def _exit_with_parent(parent_pid: int, temporary: str | None) -> None:
+    """Stops this node once its parent has exited or closed the socket.
+
+    With a `temporary` directory no graceful shutdown is needed, so the process replaces itself at once with one that
+    removes the directory.
+    """
+    while os.getppid() == parent_pid:
+        if select.select([sys.stdin], [], [], _POLL_S)[0]:  # the socket is closed
             break
     if temporary is None:
         os.kill(os.getpid(), signal.SIGTERM)
@@ -243,7 +252,7 @@ def _end_with(program: int, temporary: str | None) -> None:
 def _main(words: list[str]) -> int:
     """Runs the node. `words` are the temporary directory (empty if there is none), "server" and the flags."""
     temporary, _, *flags = words
-    threading.Thread(target=_end_with, args=(os.getppid(), temporary or None), daemon=True).start()
+    threading.Thread(target=_exit_with_parent, args=(os.getppid(), temporary or None), daemon=True).start()
     from respkv.cli import server
     from respkv.cli.words import refuse
 

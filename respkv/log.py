@@ -1,7 +1,7 @@
-"""Logging: structlog events with bound values, rendered for people or as JSON.
+"""Structured logging with structlog, rendered for the console or as JSON.
 
-Every event goes through the standard library's root logger, so that what libraries log comes out the same way, and the
-level can be changed while the server runs (`set_level`). Colours only on a terminal. The hot path logs nothing.
+Every event goes through the standard library's root logger, so that library logs have the same format and `set_level`
+can change the level at run time. Colors are used only on a terminal. The hot path does not log.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ import structlog
 
 from respkv.printable import printable
 
-FILE_MODE: Final = 0o664  # less the umask: that others may write it is never meant
+FILE_MODE: Final = 0o664  # before the umask; never world-writable
 
 
 class _File(WatchedFileHandler):
-    """What cannot be written, or whose file cannot be opened anew, goes to standard error: who logs never notices."""
+    """A log file handler that falls back to standard error when the file cannot be written or reopened."""
 
     def _open(self) -> TextIOWrapper:
         Path(self.baseFilename).touch(FILE_MODE)
@@ -43,10 +43,10 @@ class _File(WatchedFileHandler):
 
 
 def setup(level: str = "info", format: str = "console", file: Path | None = None) -> None:
-    """Sends events of at least `level` (debug, info, warning, error) to `file`, else to standard error.
+    """Sends events of at least `level` (debug, info, warning, error) to `file`, or to standard error.
 
-    `format` is `console` or `json`. The file is opened anew when something has renamed it (log rotation). May be called
-    again. Raises OSError if the file cannot be opened.
+    `format` is `console` or `json`. The file is reopened after it is renamed by log rotation. This function may be
+    called again. Raises OSError if the file cannot be opened.
     """
     handler: logging.Handler = _File(file, encoding="utf-8") if file else logging.StreamHandler(sys.stderr)
     shared: list[structlog.typing.Processor] = [
@@ -91,10 +91,10 @@ def _escape_controls(_logger: object, _level: str, event: structlog.typing.Event
 
 
 def set_level(level: str) -> None:
-    """Changes the least level that is logged, at once and for every logger."""
+    """Changes the minimum level of every logger, with immediate effect."""
     logging.getLogger().setLevel(level.upper())
 
 
 def get_logger(**values: Any) -> structlog.stdlib.BoundLogger:
-    """A logger with `values` bound to every event: `get_logger(shard=2).info("leader_elected", term=7)`."""
+    """Returns a logger that adds `values` to every event: `get_logger(shard=2).info("leader_elected", term=7)`."""
     return cast("structlog.stdlib.BoundLogger", structlog.get_logger(**values))

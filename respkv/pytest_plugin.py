@@ -1,10 +1,10 @@
-"""Fixtures of pytest, there wherever respkv is installed: a server for the tests, and a client of it.
+"""Pytest fixtures that provide a server and a client. They are available wherever respkv is installed.
 
     def test_counts(respkv_client):
         assert respkv_client.incr("visits") == 1
 
-Each process of pytest-xdist has a server of its own. With redis-py the client is a `redis.Redis`. A `conftest.py` may
-replace `respkv_options`.
+Each pytest-xdist worker has its own server. The client is a `redis.Redis` and requires redis-py. A `conftest.py` may
+override `respkv_options`.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ CLEANUP_TIMEOUT_S: Final = 30.0
 
 @pytest.fixture(scope="session")
 def respkv_options() -> dict[str, Any]:
-    """How the server is started: see `respkv.Server`. Tests need no data that outlast a power cut."""
+    """The options for `respkv.Server`. Syncing is off by default, since test data need not survive a power loss."""
     return {"appendfsync": "no"}
 
 
 @pytest.fixture(scope="session")
 def respkv_server(respkv_options: dict[str, Any]) -> Iterator[Server]:
-    """A `respkv.Server`, one for all tests."""
+    """A `respkv.Server` that all tests of the session share."""
     from respkv import Server
 
     with Server(**respkv_options) as server:
@@ -45,12 +45,12 @@ def respkv_client(respkv_server: Server, _respkv_restored: None) -> Iterator[red
 
     try:
         with respkv_server.client(socket_timeout=CLEANUP_TIMEOUT_S) as client:
-            _tidy_up(client)
+            _reset(client)
     except RedisError:
         respkv_server.stop()
         respkv_server.start()
         with respkv_server.client(socket_timeout=CLEANUP_TIMEOUT_S) as client:
-            _tidy_up(client)
+            _reset(client)
     with respkv_server.client() as client:
         yield client
 
@@ -74,7 +74,7 @@ def _respkv_restored_without_client(request: pytest.FixtureRequest) -> None:
             request.getfixturevalue("_respkv_restored")
 
 
-def _tidy_up(client: redis.Redis) -> None:
+def _reset(client: redis.Redis) -> None:
     """Ends running scripts and functions, unblocks clients, and deletes all functions and keys."""
     from redis import ResponseError
 

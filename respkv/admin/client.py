@@ -1,6 +1,6 @@
-"""A tiny blocking client for the command line: one connection, one command at a time, RESP2.
+"""A minimal blocking RESP2 client for the command-line tools: one connection, one command at a time.
 
-Not for applications (they use any Redis client) and not for the server.
+Applications should use an ordinary Redis client.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ READ_BYTES: Final = 1 << 16
 _CONNECT_S: Final = 5.0
 _URL_FORM: Final = "must look like redis://[[user]:password@]host:port (or rediss://)"
 _ENCODE: Final = "percent-encode characters such as / ? # [ ] in a password"
-_ANY: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - and what stands for it on this machine
+_ANY: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - maps wildcards to loopback
 
 
 class ClientError(Exception):
-    """The server could not be reached, answered nonsense, or answered with an error (`code` is its first word)."""
+    """The server is unreachable, broke the protocol, or sent an error reply, whose first word is then `code`."""
 
     def __init__(self, text: str, code: str = "") -> None:
         super().__init__(text)
@@ -39,10 +39,10 @@ class Address:
 
     @classmethod
     def parse(cls, url: str) -> Address:
-        """From `redis[s]://[[user]:password@]host[:port]` or `host:port`. Raises ValueError(reason).
+        """Parses `redis[s]://[[user]:password@]host[:port]` or `host:port`. Raises ValueError(reason).
 
-        The reason never quotes the URL: in a malformed one the password can be anywhere.
-        With `rediss` the server's certificate must be one that this machine trusts (SSL_CERT_FILE names others).
+        The reason never quotes the URL, because the password can be anywhere in a malformed one. With `rediss`, the
+        server's certificate must be signed by a CA that this machine trusts, or by one in SSL_CERT_FILE.
         """
         try:
             parts = urlsplit(url if "://" in url else f"redis://{url}")
@@ -55,13 +55,13 @@ class Address:
             raise ValueError(_URL_FORM)
         if parts.path not in ("", "/", "/0"):
             raise ValueError(f"{_URL_FORM}, without a database number or path")
-        context = _trusting() if parts.scheme == "rediss" else None
+        context = _verifying_context() if parts.scheme == "rediss" else None
         password = unquote(parts.password or "", errors="surrogateescape")
         return cls(parts.hostname, port, password, unquote(parts.username or ""), context)
 
     @classmethod
     def local(cls, bind: str, port: int) -> Address:
-        """Of a node on this machine that listens at `bind`."""
+        """Returns the address for connecting to a local node that listens on `bind`."""
         host = bind.removeprefix("-")
         return cls(_ANY.get(host, host), port)
 
@@ -70,7 +70,7 @@ class Address:
 
 
 class Client:
-    """A connection, made at once. Raises ClientError from every method; after that the connection is of no use."""
+    """A connection, opened by the constructor. Any method may raise ClientError; discard the connection then."""
 
     def __init__(self, address: Address, timeout_s: float = 2.0) -> None:
         self._reader = hiredis.Reader()
@@ -104,10 +104,10 @@ class Client:
         return reply
 
     def text(self, *args: str | bytes) -> str:
-        """`call` for a reply that is a text."""
+        """Sends one command and returns its string reply, decoded."""
         reply = self.call(*args)
         if not isinstance(reply, bytes):
-            raise ClientError(f"unexpected answer to {args[0]!r}: {reply!r}")
+            raise ClientError(f"unexpected reply to {args[0]!r}: {reply!r}")
         return reply.decode(errors="replace")
 
     def close(self) -> None:
@@ -122,9 +122,11 @@ class Client:
         self.close()
 
 
-def _trusting() -> ssl.SSLContext:
-    """Checks certificates and names as Redis's tools do: not that an authority's own certificate has all that RFC 5280
-    asks for, which those that people make with `openssl req -x509` have not."""
+def _verifying_context() -> ssl.SSLContext:
+    """Returns a context that verifies certificates and host names as Redis's tools do.
+
+    It omits the strict RFC 5280 checks, which CA certificates made with `openssl req -x509` fail.
+    """
     context = ssl.create_default_context()
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
@@ -144,13 +146,13 @@ def connect(address: Address, timeout_s: float) -> socket.socket:
 
 
 def parse_info(text: str) -> dict[str, str]:
-    """The `name:value` lines of INFO."""
+    """Parses the `name:value` lines of INFO."""
     pairs = (line.partition(":") for line in text.splitlines() if ":" in line and not line.startswith("#"))
     return {name: value for name, _, value in pairs}
 
 
 def parse_shards(info: dict[str, str]) -> dict[int, dict[str, str]]:
-    """From INFO's `shard0:role=leader,term=3,...` lines: shard -> field -> value."""
+    """Parses INFO's `shard0:role=leader,term=3,...` lines into shard -> field -> value."""
     shards = {}
     for name, value in info.items():
         if name.startswith("shard") and name[5:].isdecimal() and "=" in value:

@@ -1,5 +1,4 @@
-"""One look at the whole cluster, gathered from every node that answers: for `respkv status`, `respkv top` and the page
-that a node serves."""
+"""Collects the state of every reachable node, for `respkv status`, `respkv top` and the dashboard."""
 
 from __future__ import annotations
 
@@ -14,27 +13,27 @@ from respkv.cluster.topology import redis_id
 from respkv.config.advice import cluster_warnings
 from respkv.printable import printable
 
-SLOW: Final = 10
+SLOWLOG_ENTRIES: Final = 10
 _WORD_MAX: Final = 100
-_OWN_NAME: Final = "respkv-overview"
-"""Of the connections from here, whose own questions are not shown among the slow commands."""
+_CLIENT_NAME: Final = "respkv-overview"
+"""The client name of these connections, whose own commands are omitted from the slow log view."""
 
 
 @dataclass
 class NodeStatus:
-    """What one node said of itself: INFO as it is, and its replicas (shard -> field -> value)."""
+    """The state that one node reported: its INFO fields, and its replicas as shard -> field -> value."""
 
     address: str
     node: str
     error: str = ""
-    refuses: bool = False  # the error is its answer
+    refuses: bool = False  # `error` is an error reply rather than a connection failure
     info: dict[str, str] = field(default_factory=dict)
     shards: dict[int, dict[str, str]] = field(default_factory=dict)
-    slow: list[Any] = field(default_factory=list)  # as SLOWLOG GET answers them
+    slow: list[Any] = field(default_factory=list)  # SLOWLOG GET entries
 
     @property
     def reason(self) -> str:
-        """The first sentence of `error`; what Redis says when it lets nobody in has many."""
+        """The first sentence of `error`; the protected-mode error has many."""
         return printable(self.error.partition(". ")[0])
 
     @property
@@ -44,34 +43,34 @@ class NodeStatus:
 
 
 def gather(first: Address, slow: int = 0) -> list[NodeStatus]:
-    """Asks the node at `first`, and every other node that it knows; also for so many of its `slow` commands."""
-    found = [ask(first, slow)]
+    """Queries the node at `first` and every node that it knows, including up to `slow` slow log entries of each."""
+    found = [query_node(first, slow)]
     if found[0].error:
         return found
     try:
         with Client(first) as client:
             lines = client.text("CLUSTER", "NODES").splitlines()
-    except ClientError:  # a node without a cluster view: it is all there is
+    except ClientError:  # without a cluster view, no other nodes can be discovered
         return found
-    silent: dict[str, NodeStatus] = {}
+    unreachable: dict[str, NodeStatus] = {}
     for line in lines:
         id_, _, flags = line.split(" ")[:3]
         if "myself" in flags.split(","):
-            if len(lines) > 1:  # all with the port of the same view
+            if len(lines) > 1:  # show every node with its cluster view port
                 found[0].address = str(_address_in(line, first))
             continue
-        status = ask(_address_in(line, first), slow)
+        status = query_node(_address_in(line, first), slow)
         found.append(status)
         if status.error:
-            silent[id_] = status
+            unreachable[id_] = status
     names = _names(found)
-    for id_, status in silent.items():
+    for id_, status in unreachable.items():
         status.node = names.get(id_, status.node)
     return found
 
 
 def _names(nodes: Iterable[NodeStatus]) -> dict[str, str]:
-    """The nodes that `nodes` speak of as leaders and followers: name by the id that CLUSTER NODES has for it."""
+    """Maps CLUSTER NODES ids to node names, for every leader and follower that `nodes` mention."""
     found = {}
     for node in nodes:
         for values in node.shards.values():
@@ -82,21 +81,21 @@ def _names(nodes: Iterable[NodeStatus]) -> dict[str, str]:
 
 
 def _address_in(line: str, first: Address) -> Address:
-    """The address in a line of CLUSTER NODES: `<id> <host>:<port>@<bus port>[,<name>] <flags> ...`."""
+    """Parses the address in a line of CLUSTER NODES: `<id> <host>:<port>@<bus port>[,<name>] <flags> ...`."""
     host, _, port = line.split(" ")[1].partition("@")[0].rpartition(":")
     return replace(first, host=host.strip("[]") or first.host, port=int(port))
 
 
-def ask(address: Address, slow: int = 0) -> NodeStatus:
-    """What one node says; on failure `error` says why."""
+def query_node(address: Address, slow: int = 0) -> NodeStatus:
+    """Queries one node. On failure, the result's `error` holds the reason."""
     try:
         with Client(address) as client:
             with suppress(ClientError):
-                client.call("CLIENT", "SETNAME", _OWN_NAME)
+                client.call("CLIENT", "SETNAME", _CLIENT_NAME)
             info = parse_info(client.text("INFO", "everything"))
             status = NodeStatus(str(address), info.get("node", str(address)), info=info, shards=parse_shards(info))
             if slow:
-                with suppress(ClientError):  # this user may not see them
+                with suppress(ClientError):  # the user may lack permission
                     status.slow = client.call("SLOWLOG", "GET", str(slow))
     except ClientError as error:
         return NodeStatus(str(address), str(address), str(error), bool(error.code))
@@ -104,7 +103,7 @@ def ask(address: Address, slow: int = 0) -> NodeStatus:
 
 
 def find_leaders(nodes: Iterable[NodeStatus]) -> dict[int, str | None]:
-    """Shard -> node that says it leads it in the highest term, or None."""
+    """Maps each shard to the node that claims leadership in the highest term, or to None."""
     best: dict[int, tuple[int, str | None]] = {}
     for node in nodes:
         for shard, values in node.shards.items():
@@ -124,19 +123,21 @@ def find_warnings(nodes: Iterable[NodeStatus]) -> list[str]:
     return list(found.values())
 
 
-def look(first: Address) -> dict[str, Any]:
-    """All that a person wants to see at a glance, as JSON has it. Counts go on from look to look: their differences are
-    what happened in between."""
-    nodes = gather(first, SLOW)
+def sample_cluster(first: Address) -> dict[str, Any]:
+    """Returns a JSON-compatible summary of nodes, shards and slow commands.
+
+    Counters are cumulative; callers compute rates from the difference between two samples.
+    """
+    nodes = gather(first, SLOWLOG_ENTRIES)
     leaders = find_leaders(nodes)
-    slow = [_slow(node, entry) for node in nodes for entry in node.slow if entry[5] != _OWN_NAME.encode()]
+    slow = [_slow(node, entry) for node in nodes for entry in node.slow if entry[5] != _CLIENT_NAME.encode()]
     return {
         "time": time.time(),
         "nodes": [_node(node) for node in nodes],
         "shards": [
             {"shard": shard, "leader": leader, "replicas": _replicas(nodes, shard)} for shard, leader in leaders.items()
         ],
-        "slow": sorted(slow, key=lambda entry: -entry["time"])[:SLOW],
+        "slow": sorted(slow, key=lambda entry: -entry["time"])[:SLOWLOG_ENTRIES],
     }
 
 
@@ -167,7 +168,7 @@ def _replicas(nodes: list[NodeStatus], shard: int) -> list[dict[str, Any]]:
 
 
 def _by_command(info: dict[str, str]) -> dict[str, dict[str, float]]:
-    """Calls and microseconds since the start, and the 99th percentile."""
+    """Returns, per command, the calls and microseconds since startup and the 99th percentile of latency."""
     found = {}
     for line, text in info.items():
         if line.startswith("cmdstat_"):

@@ -54,7 +54,7 @@ def _config(client: Client) -> dict[bytes, bytes]:
 
 
 def _restore(server: Server, saved: _State, timeout_s: float) -> None:
-    """Raises ClientError."""
+    """Restores the `saved` configuration and users. Raises ClientError."""
     with Client(server.address, timeout_s) as client:
         _try(client, b"CLIENT", b"UNPAUSE")
         config = _config(client)

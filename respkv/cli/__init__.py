@@ -1,8 +1,8 @@
-"""The `respkv` command: what a person types, and what the process answers with.
+"""The entry point of the `respkv` command.
 
-Exit status: 0 done, 1 it ran and something is wrong, 2 it was asked for something it cannot do. For the last there is
-one line on standard error that names the option; never a traceback. What a command needs is imported when it runs:
-a server with plain flags starts without `respkv.cli.commands`, which knows all commands and their help.
+The exit status is 0 on success, 1 if the command ran and found a problem, and 2 for a usage or configuration error. The
+last prints one line that names the option on standard error, never a traceback. Subcommands are imported on demand:
+`respkv server` with plain flags starts without `respkv.cli.commands`, which declares every command and its help.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         if flags is not None:
             return server.run(flags)
 
-        if words[:1] != ["server"]:  # a node does it once it has read its configuration
+        if words[:1] != ["server"]:  # a node masks its arguments after it has loaded its configuration
             credentials.hide_from_process_list()
 
         from respkv.cli import commands
@@ -38,8 +38,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         return 130
     except OSError as error:
-        if not isinstance(error, BrokenPipeError):  # by `respkv status | head`
+        if not isinstance(error, BrokenPipeError):  # a broken pipe is normal, as in `respkv status | head`
             complain(credentials.redacted(f"{error.filename or 'standard output'}: {error.strerror}", words))
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # what is left cannot be written at exit either
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # so that the flush at exit does not fail too
         return 1
     return status

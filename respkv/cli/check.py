@@ -1,4 +1,4 @@
-"""`respkv check`: an offline look at every byte of one node's data."""
+"""`respkv check`: verifies the data files and the journal of a stopped node."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def run(directory: Path) -> int:
         raise ConfigError(str(directory), "no such directory")
     if not shards and not journal.is_dir():
         nodes = sorted(path.name for path in directory.glob("node-*/"))
-        hint = f", it holds nodes: check {directory / nodes[0]}" if nodes else ""
+        hint = f", but it contains nodes: check {directory / nodes[0]}" if nodes else ""
         raise ConfigError(str(directory), f"not a node's directory (no journal, no shard-*){hint}")
     pid = running_pid(directory)
     if pid:
@@ -38,39 +38,39 @@ def run(directory: Path) -> int:
     read: set[Path] = set()
     findings: list[Finding] = []
     try:
-        with progress(f"reading {directory}") as tell:
+        with progress(f"reading {directory}") as report:
 
             def seen(file: Path) -> None:
                 read.add(file)
-                tell(sum(each.stat().st_size for each in read), size)
+                report(sum(each.stat().st_size for each in read), size)
 
             for shard in shards:
                 findings += storage.check(shard, **LAYOUT, seen=seen)
     except storage.Locked as error:
         raise ConfigError(str(directory), f"in use: {error}") from None
-    in_journal, begins_behind = raft_journal.check(journal)
+    in_journal, base_indexes = raft_journal.check(journal)
     findings += in_journal
     if not any(finding.is_damage for finding in findings):
-        findings += _gaps(directory, begins_behind)
+        findings += _gaps(directory, base_indexes)
     for finding in findings:
         print(printable(f"{finding.file} at {finding.offset}: {finding.kind}: {finding.detail}"))
-    looked_at = f"{counted(len(shards), 'shard')}{' and the journal' if journal.is_dir() else ''}"
+    scope = f"{counted(len(shards), 'shard')}{' and the journal' if journal.is_dir() else ''}"
     files = [path for part in (*shards, journal) for path in part.rglob("*") if path.is_file()]
     size_mb = sum(path.stat().st_size for path in files) / (1 << 20)
     damage = [finding for finding in findings if finding.is_damage]
     verdict = counted(len(damage), "damaged place") if damage else "no damage"
-    print(f"{printable(directory)}: {verdict} in {looked_at} ({counted(len(files), 'file')}, {size_mb:.1f} MB)")
+    print(f"{printable(directory)}: {verdict} in {scope} ({counted(len(files), 'file')}, {size_mb:.1f} MB)")
     return 1 if damage else 0
 
 
-def _gaps(directory: Path, begins_behind: dict[int, int]) -> list[Finding]:
-    """Shards whose data end before the journal begins."""
+def _gaps(directory: Path, base_indexes: dict[int, int]) -> list[Finding]:
+    """Returns a finding for each shard whose data ends before its first journal entry."""
     from respkv import storage
 
     findings = []
-    for shard, base in sorted(begins_behind.items()):
+    for shard, base in sorted(base_indexes.items()):
         path = directory / f"shard-{shard}"
         held = storage.last_index(path)
         if max(1, held) < base:
-            findings.append(Finding(path, 0, "damage", f"holds entries up to {held}, the journal begins behind {base}"))
+            findings.append(Finding(path, 0, "damage", f"holds entries up to {held}, the journal begins after {base}"))
     return findings

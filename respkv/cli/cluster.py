@@ -1,7 +1,7 @@
-"""`respkv cluster`: the files of a cluster on this machine, and the command that runs it.
+"""`respkv cluster`: generates the configuration files of a local cluster and runs it.
 
-A node's file, DIR/node-i/respkv.toml, is written once and never changed after that; it holds the cluster's secret, so
-only its owner may read it. Running the nodes is `respkv.cli.supervisor`.
+Each node's file, DIR/node-i/respkv.toml, is written once and never modified. It contains the cluster secret, so only
+its owner may read it. `respkv.cli.supervisor` runs the nodes.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from respkv.cli.supervisor import Supervisor, extent, node_environment
+from respkv.cli.supervisor import Supervisor, describe_cluster, node_environment
 from respkv.config import Cluster, ClusterNode, Config, ConfigError, load
 from respkv.config.values import HOST
 from respkv.fileio.disk import make_directory, replace_file
@@ -25,8 +25,8 @@ HOST_DEFAULT: Final = "127.0.0.1"
 
 
 @dataclass(frozen=True)
-class Wanted:
-    """What the flags ask for; None where they say nothing."""
+class ClusterFlags:
+    """The flags of `respkv cluster`; None means that a flag was not given."""
 
     nodes: int | None = None
     shards: int | None = None
@@ -35,44 +35,44 @@ class Wanted:
     hosts: str | None = None
 
 
-def run(directory: Path, wanted: Wanted, *, init_only: bool = False) -> int:
-    """Writes what is missing in `directory` and runs the nodes until a signal. Returns the exit status."""
+def run(directory: Path, flags: ClusterFlags, *, init_only: bool = False) -> int:
+    """Creates missing configuration files and runs the nodes until a signal arrives. Returns the exit status."""
     environ = node_environment()
     existing = {path.parent.name: load(path, environ) for path in _files(directory)}
     if existing:
         first = next(iter(existing.values()))
         cluster = first.cluster
-        for line in _contradictions(wanted, cluster):
+        for line in _ignored_flags(flags, cluster):
             print(f"respkv: {line}", file=sys.stderr)
         for name, config in existing.items():
             if config.cluster != cluster:
                 raise ConfigError(str(directory / name / "respkv.toml"), "its [cluster] table differs from node-1's")
     else:
-        cluster = _new_cluster(wanted)
+        cluster = _new_cluster(flags)
     names = [f"node-{number}" for number in range(1, len(cluster.nodes) + 1)]
     for name, node in zip(names, cluster.nodes, strict=True):
         if name not in existing:
             path = directory / name / "respkv.toml"
             _write(path, _render(node, cluster))
             if existing:
-                print(f"{path} was missing: written again, the same as its neighbours'")
+                print(f"{path} was missing: recreated from the other nodes' files")
     configs = {name: load(directory / name / "respkv.toml", environ) for name in names}
     for remark in dict.fromkeys(remark for config in configs.values() for remark in config.remarks):
         print(f"respkv: {remark}", file=sys.stderr)
-    if any(_turns_clients_away(config) for config in configs.values()):
+    if any(_rejects_remote_clients(config) for config in configs.values()):
         print(
-            "respkv: without a password only clients that come over a loopback address are let in: set requirepass or"
-            ' users, or protected-mode = "no", in each respkv.toml',
+            "respkv: without a password only loopback clients are accepted: set requirepass or users, or "
+            'protected-mode = "no", in each respkv.toml',
             file=sys.stderr,
         )
     if init_only:
-        print(f"{directory}: {extent(cluster)}")
+        print(f"{directory}: {describe_cluster(cluster)}")
         return 0
     return Supervisor({directory / name: config for name, config in configs.items()}).run()
 
 
-def _turns_clients_away(config: Config) -> bool:
-    """Whether those who come to the address that the node was given are denied."""
+def _rejects_remote_clients(config: Config) -> bool:
+    """Whether protected mode rejects clients that connect to the node's configured address."""
     has_users = bool(config.requirepass or config.user or config.aclfile)
     host = config.self_node.host
     is_loopback = host in {"localhost", "::1"} or host.startswith("127.")
@@ -84,21 +84,21 @@ def _files(directory: Path) -> list[Path]:
     return sorted(found, key=lambda path: int(path.parent.name[5:]))
 
 
-def _contradictions(wanted: Wanted, cluster: Cluster) -> list[str]:
-    """A line for each flag that says something else than the files; the files count."""
+def _ignored_flags(flags: ClusterFlags, cluster: Cluster) -> list[str]:
+    """Returns a message for each flag that conflicts with the existing files, which take precedence."""
     nodes = cluster.nodes
     hosts = [node.host for node in nodes]
     known = {
-        "--nodes": (wanted.nodes, len(nodes)),
-        "--shards": (wanted.shards, cluster.shards),
-        "--replicas": (wanted.replicas, cluster.replicas),
-        "--port": (wanted.port, nodes[0].port),
-        "--hosts": (None if wanted.hosts is None else _hosts(wanted.hosts, len(nodes)), hosts),
+        "--nodes": (flags.nodes, len(nodes)),
+        "--shards": (flags.shards, cluster.shards),
+        "--replicas": (flags.replicas, cluster.replicas),
+        "--port": (flags.port, nodes[0].port),
+        "--hosts": (None if flags.hosts is None else _hosts(flags.hosts, len(nodes)), hosts),
     }
     return [
-        f"{flag} is ignored: this directory holds a cluster with {_listed(is_)}, not {_listed(asked)}"
-        for flag, (asked, is_) in known.items()
-        if asked is not None and asked != is_
+        f"{flag} is ignored: this directory holds a cluster with {_listed(actual)}, not {_listed(asked)}"
+        for flag, (asked, actual) in known.items()
+        if asked is not None and asked != actual
     ]
 
 
@@ -106,15 +106,15 @@ def _listed(value: object) -> str:
     return ",".join(value) if isinstance(value, list) else str(value)
 
 
-def _new_cluster(wanted: Wanted) -> Cluster:
-    """The cluster that the flags describe, with a random id and secret. Raises ConfigError naming the flag."""
-    count = _within("--nodes", wanted.nodes, NODES_DEFAULT, 1, 100)
-    shards = _within("--shards", wanted.shards, Cluster.shards, 1, 100)
-    replicas = _within("--replicas", wanted.replicas, min(REPLICAS_DEFAULT, count), 1, 15)
-    port = _within("--port", wanted.port, PORT_DEFAULT, 1, 55535 - count + 1)
+def _new_cluster(flags: ClusterFlags) -> Cluster:
+    """Builds the cluster that the flags describe, with a random id and secret. Raises ConfigError."""
+    count = _within("--nodes", flags.nodes, NODES_DEFAULT, 1, 100)
+    shards = _within("--shards", flags.shards, Cluster.shards, 1, 100)
+    replicas = _within("--replicas", flags.replicas, min(REPLICAS_DEFAULT, count), 1, 15)
+    port = _within("--port", flags.port, PORT_DEFAULT, 1, 55535 - count + 1)
     if replicas > count:
-        raise ConfigError("--replicas", f"{replicas} replicas need as many nodes, not {count}")
-    hosts = _hosts(HOST_DEFAULT if wanted.hosts is None else wanted.hosts, count)
+        raise ConfigError("--replicas", f"{replicas} replicas need at least {replicas} nodes, not {count}")
+    hosts = _hosts(HOST_DEFAULT if flags.hosts is None else flags.hosts, count)
     nodes = tuple(
         ClusterNode(f"n{i + 1}", hosts[i], port + i, port + i + 1_000, port + i + 10_000) for i in range(count)
     )
@@ -146,7 +146,7 @@ def _render(node: ClusterNode, cluster: Cluster) -> str:
     lines = [
         f"# Node {node.id}, written by `respkv cluster`. conf/respkv.toml explains every key.",
         f'node = "{node.id}"',
-        'dir = "."  # beside this file',
+        'dir = "."  # the directory of this file',
         "",
         "[cluster]  # the same on every node",
         f'id = "{cluster.id}"',
@@ -164,7 +164,7 @@ def _render(node: ClusterNode, cluster: Cluster) -> str:
 
 
 def _write(path: Path, content: str) -> None:
-    """Writes a file that others may not read, whole or not at all."""
+    """Atomically writes a file that only its owner may read."""
     try:
         make_directory(path.parent)
         replace_file(path, content.encode())

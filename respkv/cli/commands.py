@@ -1,4 +1,4 @@
-"""All commands of the command line, with their flags and help."""
+"""Declares the subcommands of `respkv`, with their flags and help texts."""
 
 from __future__ import annotations
 
@@ -17,17 +17,16 @@ from respkv.config import Option, options
 from respkv.config.redis import as_text
 from respkv.config.values import Choice
 
-ABOUT = """A Redis-protocol server whose state you can trust: sharded, replicated, durable,
-linearizable.
+ABOUT = """A sharded, replicated, durable and linearizable server for the Redis protocol.
 
 Start here:
 
-    respkv cluster ./data     three nodes here; then: redis-cli -p 7001
+    respkv cluster ./data     three local nodes; then: redis-cli -p 7001
     respkv server             one node at 127.0.0.1:6379, data in ./respkv-data
-    respkv status             who leads what, and how far each replica is
-    respkv import dump.rdb    what another server has saved
+    respkv status             shard leaders and replication lag
+    respkv import dump.rdb    load an RDB file from Redis or Valkey
 
-`respkv COMMAND --help` tells more.
+Run `respkv COMMAND --help` for details.
 """
 
 SERVER = """Runs one node in the foreground until SIGTERM or Ctrl-C.
@@ -38,36 +37,36 @@ For example:
     respkv server --config /etc/respkv/respkv.toml --log-level debug
     RESPKV_REQUIREPASS=secret respkv server
 
-Every option can be a flag, a variable of the environment (RESPKV_PORT=7001) or
-a line of the TOML file; the first of these that has it counts.
-conf/respkv.toml explains them all.
+Every option can be set by a flag, an environment variable (RESPKV_PORT=7001)
+or the TOML file, in that order of precedence.
+conf/respkv.toml documents all options.
 """
 
-CLUSTER = """Runs a whole cluster on this machine, each node as a process of its own.
+CLUSTER = """Runs a cluster on this machine, with one process per node.
 
 For example:
 
-    respkv cluster ./data                   3 nodes, 1 shard, on all of them
+    respkv cluster ./data                   3 nodes, 1 shard, 3 replicas
     respkv cluster ./data --nodes 5 --shards 5 --port 9001
     respkv cluster ./data --hosts 127.0.0.1,127.0.0.2,127.0.0.3
     respkv cluster ./data --init-only       only write DIR/node-*/respkv.toml
 
 The first run writes DIR/node-1/respkv.toml and so on; later runs use these
-files as they are. Node i listens at three ports:
+files unchanged. Node i listens on three ports:
 
     port + i - 1    standalone view     redis-cli -p 7001
     1000 higher     cluster view        redis-cli -c -p 8001
-    10000 higher    the other nodes
+    10000 higher    peer traffic
 
-Several shards have leaders on several nodes, which share the load. But then a
-transaction, or a command with several keys, needs all its keys on one shard.
+Several shards spread the load over several leaders, but a transaction or a
+multi-key command then needs all its keys on one shard.
 
 Each node logs to DIR/node-i/respkv.log. Ctrl-C stops the nodes that this
-command started. A node that runs already is left alone; one that ends is
-reported and not started again.
+command started. A node that is already running is left alone; a node that
+exits is reported and not restarted.
 """
 
-STATUS = """Shows nodes, shards, leaders and how far each replica is.
+STATUS = """Shows nodes, shards, leaders and replication lag.
 
 For example:
 
@@ -75,13 +74,13 @@ For example:
     RESPKVCLI_AUTH=password respkv status --url 10.0.0.1:6379
     respkv status --url localhost:7001 --json
 
-Exit status 0 if every node answers and is ready, and every shard has a leader,
-else 1. A node that is cut off from a majority is not ready. Warnings about
+The exit status is 0 if every node is ready and every shard has a leader,
+otherwise 1. A node that is cut off from a majority is not ready. Warnings about
 unsafe settings do not change the exit status.
 """
 
-TOP = """Shows what the cluster is doing, anew every second: nodes, shards, commands,
-latency, memory, and slow commands. Ctrl-C ends it.
+TOP = """Shows live cluster activity, refreshed every second: nodes, shards, commands,
+latency, memory and slow commands. Press Ctrl-C to quit.
 
 For example:
 
@@ -89,18 +88,18 @@ For example:
 """
 
 CHECK = """Verifies every byte of a stopped node's data: the Bitcask files of all shards,
-and the journal. Changes nothing.
+and the journal. It modifies nothing.
 
 For example:
 
     respkv check ./data/node-1
 
-Exit status 0 if all is well; 1 if there is damage, each finding on a line;
-2 if DIR is not a node's directory or is in use.
+The exit status is 0 if the data is intact, 1 if it is corrupt (one line per
+finding), and 2 if DIR is not a node's directory or is in use.
 """
 
-KEYSLOT = """Tells the hash slot of a key, and with --url which shard and node of a running
-cluster has it.
+KEYSLOT = """Prints the hash slot of a key. With --url, also prints the shard that owns
+the slot and its leader.
 
 For example:
 
@@ -108,20 +107,20 @@ For example:
     respkv keyslot '{user:1000}.cart' --url localhost:7001
 """
 
-IMPORT = """Copies all data of another server into this one: from an RDB file, or from a
-running Redis, Valkey or Redis Cluster.
+IMPORT = """Imports all data from an RDB file, or from a running Redis, Valkey or
+Redis Cluster.
 
 For example:
 
     respkv import dump.rdb
     respkv import redis://10.0.0.1:6379 --url localhost:7001
 
-From a running server it copies what is there and then every write that
-follows, as a replica would. Stop what writes to the old server, end this with
-Ctrl-C, and let clients use the new one: nothing is lost.
+From a running server it copies a snapshot and then follows new writes, as a
+replica would. To migrate without loss, stop writing to the old server, press
+Ctrl-C, and then point clients at the new one.
 
-If it is interrupted, run it again: with --replace from a file, and with an
-emptied target from a running server, where keys may be deleted meanwhile.
+After an interruption, run it again: with --replace for a file, or with an
+emptied target for a running server, which may have deleted keys meanwhile.
 """
 
 EXPORT = """Writes all keys and functions to an RDB file, as a backup or for redis-server.
@@ -134,7 +133,7 @@ For example:
     respkv export | gzip > backup.rdb.gz
     gunzip < backup.rdb.gz | respkv import
 
-Each shard is written as of one moment, while clients go on.
+Each shard is exported from a point-in-time snapshot while it keeps serving.
 """
 
 COMPARE = """Compares all keys of two servers, and prints those that differ.
@@ -143,11 +142,11 @@ For example:
 
     respkv compare redis://10.0.0.1:6379 --url localhost:7001
 
-Exit status 0 if they are alike, else 1.
+The exit status is 0 if they are equal, otherwise 1.
 """
 
-_PASSWORD = f"The password may be in {AUTH_VARIABLE}."
-_SOURCE_PASSWORD = f"The password may be in {SOURCE_AUTH_VARIABLE}."
+_PASSWORD = f"The password can be given in {AUTH_VARIABLE}."
+_SOURCE_PASSWORD = f"The password can be given in {SOURCE_AUTH_VARIABLE}."
 _URL = Annotated[str, Parameter(help=f"Any node of the cluster. {_PASSWORD}")]
 
 app = App(
@@ -156,7 +155,7 @@ app = App(
 
 
 def run(words: Sequence[str]) -> int:
-    """Does what `words` ask for and returns the exit status. Raises ConfigError and OSError."""
+    """Runs the command line `words` and returns the exit status. Raises ConfigError and OSError."""
     try:
         result = app(words, exit_on_error=False, print_error=False, result_action="return_value")
     except UnusedCliTokensError as error:
@@ -173,16 +172,16 @@ def _server(**flags: str | None) -> int:
     return server.run({name.replace("_", "-"): value for name, value in flags.items() if value is not None})
 
 
-def _about(option: Option) -> str:
-    """Its sentence, what may be chosen, and the default as it would be written."""
+def _help_text(option: Option) -> str:
+    """Returns an option's description, followed by its choices and its default."""
     choices = f" [choices: {', '.join(option.parse.words)}]" if isinstance(option.parse, Choice) else ""
     default = as_text(option.default)
     return option.about + choices + (f" [default: {default}]" if default else "")
 
 
 def _server_signature() -> inspect.Signature:
-    """`_server` with one flag for every option of the configuration, so that --help lists them."""
-    group = Group("Options of the configuration", sort_key=1)
+    """Builds the signature of `_server` with one flag per configuration option, so that --help lists them."""
+    group = Group("Configuration options", sort_key=1)
     kind = inspect.Parameter.KEYWORD_ONLY
 
     def flag(name: str, about: str, annotation: Any = str | None) -> inspect.Parameter:
@@ -194,7 +193,7 @@ def _server_signature() -> inspect.Signature:
     file = Annotated[str | None, Parameter(name="--config", help=about, show_default=False)]
     parameters = [inspect.Parameter("config", kind, default=None, annotation=file)]
     for option in options().values():
-        parameters.append(flag(option.flag[2:], _about(option)))
+        parameters.append(flag(option.flag[2:], _help_text(option)))
     parameters.append(flag("cluster-nodes", "All nodes: n1=10.0.0.1:6379,n2=10.0.0.2:6379,..."))
     return inspect.Signature(parameters, return_annotation=int)
 
@@ -202,7 +201,7 @@ def _server_signature() -> inspect.Signature:
 _server.__signature__ = _signature = _server_signature()  # type: ignore[attr-defined]
 _server.__annotations__ = {name: parameter.annotation for name, parameter in _signature.parameters.items()}
 
-# Long names are shown whole, however narrow the terminal.
+# Never wrap option names, however narrow the terminal is.
 _COLUMNS = (
     ColumnSpec(renderer=NameRenderer(), style="cyclopts.name", no_wrap=True),
     ColumnSpec(renderer=DescriptionRenderer(), overflow="fold"),
@@ -212,19 +211,19 @@ app.command(_server, name="server", help=SERVER, help_formatter=DefaultFormatter
 
 @app.command(name="cluster", help=CLUSTER)
 def _cluster(
-    directory: Annotated[str, Parameter(name="DIR", help="Where the nodes keep everything.")],
+    directory: Annotated[str, Parameter(name="DIR", help="Directory for the nodes' configuration, data and logs.")],
     /,
     *,
     nodes: Annotated[int | None, Parameter(help="Number of nodes. [default: 3]")] = None,
     shards: Annotated[int | None, Parameter(help="Number of shards. [default: 1]")] = None,
-    replicas: Annotated[int | None, Parameter(help="Nodes that hold each shard. [default: 3]")] = None,
+    replicas: Annotated[int | None, Parameter(help="Replicas per shard. [default: 3]")] = None,
     port: Annotated[int | None, Parameter(help="Port of node 1. [default: 7001]")] = None,
     hosts: Annotated[str | None, Parameter(help="One address for all, or one per node. [default: 127.0.0.1]")] = None,
-    init_only: Annotated[bool, Parameter(negative="", help="Write the configuration and stop.")] = False,
+    init_only: Annotated[bool, Parameter(negative="", help="Write the configuration and exit.")] = False,
 ) -> int:
     from respkv.cli import cluster
 
-    wanted = cluster.Wanted(nodes, shards, replicas, port, hosts)
+    wanted = cluster.ClusterFlags(nodes, shards, replicas, port, hosts)
     return cluster.run(path_given("DIR", directory), wanted, init_only=init_only)
 
 
@@ -243,8 +242,8 @@ def _status(
 def _top(
     *,
     url: _URL = "redis://127.0.0.1:6379",
-    every: Annotated[float, Parameter(help="Seconds between two looks.")] = 1.0,
-    once: Annotated[bool, Parameter(negative="", help="Show one second, and end.")] = False,
+    every: Annotated[float, Parameter(help="Refresh interval in seconds.")] = 1.0,
+    once: Annotated[bool, Parameter(negative="", help="Print one sample and exit.")] = False,
 ) -> int:
     from respkv.cli import top
 
@@ -272,8 +271,8 @@ def _keyslot(
     return keyslot.run(key, None if url is None else with_password(url))
 
 
-_SOURCE = f"An RDB file, or redis://[[user]:password@]host:port. {_SOURCE_PASSWORD} [default: the input]"
-_FILE = "The file to write; it must not be there. [default: the output]"
+_SOURCE = f"An RDB file, or redis://[[user]:password@]host:port. {_SOURCE_PASSWORD} [default: standard input]"
+_FILE = "The file to write; it must not exist. [default: standard output]"
 
 
 @app.command(name="import", help=IMPORT)
@@ -282,8 +281,8 @@ def _import(
     /,
     *,
     url: _URL = "redis://127.0.0.1:6379",
-    replace: Annotated[bool, Parameter(negative="", help="Overwrite keys that are there already.")] = False,
-    once: Annotated[bool, Parameter(negative="", help="Copy what is there, and do not follow.")] = False,
+    replace: Annotated[bool, Parameter(negative="", help="Overwrite existing keys.")] = False,
+    once: Annotated[bool, Parameter(negative="", help="Copy a snapshot without following new writes.")] = False,
 ) -> int:
     from respkv.cli import moving
 

@@ -21,7 +21,7 @@ AUTH_VARIABLE: Final = "RESPKVCLI_AUTH"
 SOURCE_AUTH_VARIABLE: Final = "RESPKVCLI_SOURCE_AUTH"
 
 _URL_PASSWORD: Final = re.compile(r"(?:[^:@]*://?)?[^:@]*:(.+)@|.*[?&]password=(.+)", re.DOTALL)
-_PASSWORD_FLAG: Final = re.compile(r"-a|--.*(pass|secret|auth$).*")  # also those that are misspelled, or of redis-cli
+_PASSWORD_FLAG: Final = re.compile(r"-a|--.*(pass|secret|auth$).*")  # also matches misspelled flags and redis-cli's -a
 
 
 def with_password(url: str, variable: str = AUTH_VARIABLE) -> str:

@@ -1,4 +1,4 @@
-"""`respkv keyslot`: where a key lives."""
+"""`respkv keyslot`: prints the hash slot, shard and leader of a key."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def run(key: str, url: str | None) -> int:
         if any(ranges[i] <= slot <= ranges[i + 1] for i in range(0, len(ranges), 2)):
             print(f"slot {slot}, shard {number}, leader {_leader(found[b'nodes'])}")
             return 0
-    print(f"slot {slot}, which no shard has")
+    print(f"slot {slot}, not owned by any shard")
     return 1
 
 
@@ -41,5 +41,5 @@ def _leader(nodes: list[Any]) -> str:
 
 
 def _pairs(flat: list[Any]) -> dict[bytes, Any]:
-    """A map as RESP2 has it: a flat list of names and values."""
+    """Converts a RESP2 map, which is a flat list of names and values, to a dict."""
     return dict(zip(flat[::2], flat[1::2], strict=True))

@@ -1,4 +1,4 @@
-"""`respkv import`, `export` and `compare`: data from other servers and to them."""
+"""`respkv import`, `export` and `compare`: move data between respkv and other servers."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ from respkv.fileio.disk import naming
 from respkv.printable import printable
 from respkv.system import platform
 
-_NICE: Final = 5  # a backup can wait while nodes on the same machine cannot
+_NICE: Final = 5  # an export yields the CPU to nodes on the same machine
 _IDLE_S: Final = 0.02
-_TOLD_EVERY_S: Final = 5.0
+_REPORT_INTERVAL_S: Final = 5.0
 _COPY_TIMEOUT_S: Final = 60.0
 _DIFFERENCES_SHOWN: Final = 100
 
 
 def is_address(source: str) -> bool:
-    """Whether it is no file. `host:port` is enough, as for --url."""
+    """Whether `source` names a server rather than a file. As with --url, `host:port` is enough."""
     return source.startswith(("redis://", "rediss://")) or (
         re.fullmatch(r"[^/]+:[0-9]+", source) is not None and not Path(source).exists()
     )
@@ -48,14 +48,14 @@ def is_address(source: str) -> bool:
 
 def run_import(source: str, url: str, *, replaces: bool, once: bool) -> int:
     if not source and sys.stdin.isatty():
-        raise ConfigError("SOURCE", "is missing, and the input is a terminal")
-    _clean_up_when_ended()
+        raise ConfigError("SOURCE", "is required when standard input is a terminal")
+    _exit_on_signals()
     try:
         target = nodes_of(address_of(url))
         if is_address(source):
             return _import_server(source, target, replaces=replaces, once=once)
-        with _opened(source) as file, progress(f"copying {source or 'the input'}") as seen:
-            count = copy_file(file, target, seen, replaces=replaces)
+        with _opened(source) as file, progress(f"copying {source or 'standard input'}") as on_progress:
+            count = copy_file(file, target, on_progress, replaces=replaces)
         print(f"{counted(count, 'key')} copied")
     except (ClientError, FileError) as error:
         return _failed(error)
@@ -67,7 +67,7 @@ def run_import(source: str, url: str, *, replaces: bool, once: bool) -> int:
 
 @contextmanager
 def _opened(source: str) -> Iterator[IO[bytes]]:
-    """The file, or the input; what comes through a pipe as a temporary file."""
+    """Opens the file, or standard input if `source` is empty. A pipe is spooled to a temporary file."""
     with ExitStack() as closing:
         file: IO[bytes] = closing.enter_context(Path(source).open("rb")) if source else sys.stdin.buffer
         if not file.seekable():
@@ -82,7 +82,7 @@ def _opened(source: str) -> Iterator[IO[bytes]]:
 def _failed(error: Exception) -> int:
     text = str(error)
     if text.startswith("BUSYKEY") or "already exists (FUNCTION" in text:
-        text += "; --replace overwrites what is there"
+        text += "; --replace overwrites existing keys and functions"
     complain(text)
     return 1
 
@@ -96,7 +96,7 @@ def _import_server(source: str, target: Sequence[Address], *, replaces: bool, on
         follows = not once or len(addresses) > 1  # keys may move between masters while their snapshots are taken
         if follows:
             with Client(address) as client:
-                client.call("INFO", "replication")  # without this right, fail now rather than after the copy
+                client.call("INFO", "replication")  # without this permission, fail now rather than after the copy
         following = closing.enter_context(Following(target, master_count=len(addresses)))
         count, replications = 0, []
         for each in addresses:
@@ -105,20 +105,20 @@ def _import_server(source: str, target: Sequence[Address], *, replaces: bool, on
             closing.callback(replication.close)
             following.add_master(replication)
             admit = following.admit if follows else lambda _item: True
-            with replication.snapshot, progress(f"copying {each}") as seen:
-                count += copy_file(replication.snapshot, target, seen, replaces=replaces, admit=admit)
+            with replication.snapshot, progress(f"copying {each}") as on_progress:
+                count += copy_file(replication.snapshot, target, on_progress, replaces=replaces, admit=admit)
         with _reporting_stale_keys(following):
             if once:
                 if follows:
                     _finish(following, replications, masters)
                 print(f"{counted(count, 'key')} copied")
                 return 0
-            with _ctrl_c() as is_over:
+            with _ctrl_c() as stop_requested:
                 print(f"{counted(count, 'key')} copied", flush=True)
-                print("following; Ctrl-C ends it, once nobody writes to the old server any more", flush=True)
-                _follow(following, replications, masters, is_over)
+                print("following new writes; stop writing to the old server, then press Ctrl-C", flush=True)
+                _follow(following, replications, masters, stop_requested)
                 _finish(following, replications, masters)
-        print(f"{_followed(following)}; now let clients use the new server", flush=True)
+        print(f"{_describe_progress(following)}; clients can now switch to the new server", flush=True)
     return 0
 
 
@@ -145,7 +145,7 @@ def _reporting_stale_keys(following: Following) -> Iterator[None]:
 
 @contextmanager
 def _ctrl_c() -> Iterator[Event]:
-    """Set by the first Ctrl-C, which interrupts nothing; a second one does."""
+    """Yields an event that the first Ctrl-C sets. A second Ctrl-C raises KeyboardInterrupt as usual."""
     pressed = Event()
 
     def press(*_: object) -> None:
@@ -159,20 +159,22 @@ def _ctrl_c() -> Iterator[Event]:
         signal.signal(signal.SIGINT, before)
 
 
-def _follow(following: Following, replications: list[Replication], masters: dict[str, Address], is_over: Event) -> None:
-    """Applies writes and reports progress until `is_over` is set."""
+def _follow(
+    following: Following, replications: list[Replication], masters: dict[str, Address], stop_requested: Event
+) -> None:
+    """Applies writes and reports progress until `stop_requested` is set."""
     report_at = 0.0
-    while not is_over.is_set():
+    while not stop_requested.is_set():
         is_busy = following.advance()
         if time.monotonic() >= report_at:
-            report_at = time.monotonic() + _TOLD_EVERY_S
-            print(f"{_followed(following)}, {_missing(following, replications, masters)}", flush=True)
+            report_at = time.monotonic() + _REPORT_INTERVAL_S
+            print(f"{_describe_progress(following)}, {_describe_lag(following, replications, masters)}", flush=True)
         if not is_busy:
             time.sleep(_IDLE_S)
 
 
 def _finish(following: Following, replications: list[Replication], masters: dict[str, Address]) -> None:
-    """Applies all that the source has written by now."""
+    """Applies every write that the source has executed so far."""
     _catch_up(following, replications)
     if len(replications) > 1:
         # A key that one master deleted before its final offset may have arrived at another after that one's.
@@ -182,9 +184,11 @@ def _finish(following: Following, replications: list[Replication], masters: dict
 
 
 def _catch_up(following: Following, replications: list[Replication]) -> None:
-    ends = [replication.written() for replication in replications]
+    ends = [replication.source_offset() for replication in replications]
     copied_at = time.monotonic()
-    while following.stale_count or any(each.given < end for each, end in zip(replications, ends, strict=True)):
+    while following.stale_count or any(
+        each.consumed_offset < end for each, end in zip(replications, ends, strict=True)
+    ):
         if not following.advance():
             time.sleep(_IDLE_S)
         if not following.copy_error:
@@ -193,16 +197,16 @@ def _catch_up(following: Following, replications: list[Replication]) -> None:
             raise ClientError(f"{following.copy_error}; {START_AGAIN}")
 
 
-def _followed(following: Following) -> str:
+def _describe_progress(following: Following) -> str:
     copied = f" ({counted(following.copy_count, 'key')} copied again)" if following.copy_count else ""
     return f"{counted(following.write_count, 'write')} followed{copied}"
 
 
-def _missing(following: Following, replications: list[Replication], masters: dict[str, Address]) -> str:
+def _describe_lag(following: Following, replications: list[Replication], masters: dict[str, Address]) -> str:
     """Describes how far the target is behind. Raises ClientError if the source has a master that is not followed."""
     try:
         check_masters(masters)
-        missing = sum(max(0, each.written() - each.given) for each in replications)
+        missing = sum(max(0, each.source_offset() - each.consumed_offset) for each in replications)
     except ClientError as error:
         if not is_transient(error):
             raise
@@ -212,37 +216,37 @@ def _missing(following: Following, replications: list[Replication], masters: dic
     return f"{human_bytes(missing)} missing" if missing else "nothing is missing"
 
 
-def _clean_up_when_ended() -> None:
-    """Has SIGTERM and SIGHUP end the program as Ctrl-C does, so that no temporary file stays."""
+def _exit_on_signals() -> None:
+    """Makes SIGTERM and SIGHUP unwind the stack as Ctrl-C does, so that temporary files are removed."""
     for number in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) is signal.SIG_DFL:  # `nohup` ignores one
+        if signal.getsignal(number) is signal.SIG_DFL:  # `nohup` ignores SIGHUP
             signal.signal(number, lambda number, _: sys.exit(128 + number))
 
 
 def run_export(path: Path, url: str) -> int:
     if path.exists():
-        raise ConfigError("FILE", f"{path} is there already")
-    _clean_up_when_ended()
-    unfinished = path.with_name(path.name + ".part")
+        raise ConfigError("FILE", f"{path} already exists")
+    _exit_on_signals()
+    partial = path.with_name(path.name + ".part")
     try:
-        with naming(path), unfinished.open("wb") as output:
+        with naming(path), partial.open("wb") as output:
             count = _export(output, url, str(path))
             platform.sync_all(output.fileno())
-        unfinished.rename(path)
+        partial.rename(path)
     except ClientError as error:
         return _failed(error)
     finally:
-        unfinished.unlink(missing_ok=True)
+        partial.unlink(missing_ok=True)
     print(f"{counted(count, 'key')} written to {printable(path)}")
     return 0
 
 
 def run_export_to_stream(url: str) -> int:
     if sys.stdout.isatty():
-        raise ConfigError("FILE", "is missing, and the output is a terminal")
-    _clean_up_when_ended()
+        raise ConfigError("FILE", "is required when standard output is a terminal")
+    _exit_on_signals()
     try:
-        count = _export(sys.stdout.buffer, url, "the output")
+        count = _export(sys.stdout.buffer, url, "standard output")
     except ClientError as error:
         return _failed(error)
     print(f"{counted(count, 'key')} written", file=sys.stderr)
@@ -251,8 +255,8 @@ def run_export_to_stream(url: str) -> int:
 
 def _export(output: BinaryIO, url: str, name: str) -> int:
     os.nice(_NICE)
-    with progress(f"writing {name}") as seen:
-        count = write_backup(address_of(url), output, seen, lambda text: complain(f"warning: {text}"))
+    with progress(f"writing {name}") as on_progress:
+        count = write_backup(address_of(url), output, on_progress, lambda text: complain(f"warning: {text}"))
     output.flush()
     return count
 
@@ -265,8 +269,8 @@ def run_compare(source: str, url: str) -> int:
             masters = slot_owners(address) if is_cluster(address) else [address]
             old = [closing.enter_context(ReadingPipeline(master)) for master in masters]
             new = closing.enter_context(ReadingPipeline(address_of(url)))
-            with progress("comparing") as seen:
-                for database, name, reason in differences(old, new, seen):
+            with progress("comparing") as on_progress:
+                for database, name, reason in differences(old, new, on_progress):
                     count += 1
                     if count <= _DIFFERENCES_SHOWN:
                         print(f"{printable(name)} (database {database}): {printable(reason)}")

@@ -1,4 +1,4 @@
-"""Is a node running in this directory? Answered from its pid file, without trusting it."""
+"""Finds the process of the node that runs in a directory."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ PID_FILE: Final = "respkv.pid"
 
 
 def running_pid(directory: Path) -> int | None:
-    """The process id of the node that runs in `directory`, or None.
+    """Returns the process id of the node that runs in `directory`, or None.
 
-    A pid file may be left over from a crash and its number taken by another process since (always so in containers), so
-    the process must also look like a node: its command line holds "respkv".
+    A pid file may be left over from a crash, and another process may have reused its number (in containers, always).
+    The command line of the process must therefore also contain "respkv".
     """
     try:
         pid = int((directory / PID_FILE).read_text().split()[0])

@@ -1,4 +1,4 @@
-"""`respkv server`: from its flags to a running node."""
+"""`respkv server`: loads the configuration and runs a node."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from respkv.cli.words import path_given
 from respkv.config import ConfigError, load, options
 from respkv.config.environment import CONFIG_VARIABLE
 
-FLAGS_BESIDE_OPTIONS: Final = ("--config", "--cluster-nodes")
+EXTRA_FLAGS: Final = ("--config", "--cluster-nodes")
 
 
 def plain_flags(words: Sequence[str]) -> dict[str, str] | None:
-    """The flags in `words` by name, each known and given once, as `--name value` or `--name=value`.
+    """Parses `words` if they are known flags, each given once as `--name value` or `--name=value`.
 
-    None if there is anything else. That is left to `respkv.cli.commands`, which takes longer to import than a node to
-    start.
+    Returns None for anything else, which is left to `respkv.cli.commands`. Importing that module takes longer than
+    starting a node.
     """
-    known = {option.flag for option in options().values()}.union(FLAGS_BESIDE_OPTIONS)
+    known = {option.flag for option in options().values()}.union(EXTRA_FLAGS)
     found: dict[str, str] = {}
     rest = iter(words)
     for word in rest:
@@ -45,7 +45,7 @@ def run(flags: Mapping[str, str], on_listening: Callable[[], None] = lambda: Non
     # `respkv.health` reads the node's flags, and needs the key to connect to a port that speaks only TLS.
     hide_from_process_list(keep=["--tls-key-file-pass"] if loaded.tls_port == loaded.port else [])
 
-    gc.disable()  # what importing makes stays: no collection need look at it
+    gc.disable()  # objects created by imports are permanent, so the collector need not scan them
     from respkv import log
     from respkv.node import node
     from respkv.server import preflight

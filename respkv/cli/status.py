@@ -1,4 +1,4 @@
-"""`respkv status`: one look at the whole cluster, gathered from every node it can reach."""
+"""`respkv status`: prints the state of every reachable node and of each shard."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def address_of(url: str) -> Address:
-    """The address in `--url`. Raises ConfigError."""
+    """Parses the value of `--url`. Raises ConfigError."""
     try:
         return Address.parse(url)
     except ValueError as error:
@@ -38,7 +38,7 @@ def run(url: str, *, as_json: bool) -> int:
 
 
 def as_data(nodes: list[NodeStatus]) -> dict[str, Any]:
-    """What `--json` prints."""
+    """Returns the document that `--json` prints."""
     return {
         "nodes": [
             {"node": node.node, "address": node.address, "error": node.error or None, "info": node.info}
@@ -65,7 +65,7 @@ def _show(nodes: list[NodeStatus]) -> None:
 def _nodes_table(nodes: list[NodeStatus]) -> Table:
     from rich.table import Column, Table
 
-    address = "cluster view" if len(nodes) > 1 else "address"  # as CLUSTER NODES has them
+    address = "cluster view" if len(nodes) > 1 else "address"  # the addresses come from CLUSTER NODES
     names = (Column("node", no_wrap=True), Column(address, no_wrap=True))
     table = Table(*names, "state", "leads", "replicas", "keys", "size", "clients", title="Nodes", title_justify="left")
     for node in nodes:

@@ -1,10 +1,11 @@
-"""Runs the nodes of one machine as child processes, and tells what happens to them.
+"""Runs the nodes of a local cluster as child processes and reports their state.
 
-It starts each node once, watches (asking each node for INFO twice a second), prints every change of state, and stops
-what it has started when it is told to end, when its terminal is closed, and when anything goes wrong here. It restarts
-nothing, and it neither starts nor stops a node that somebody else runs. Nodes are in sessions of their own, so that a
-Ctrl-C in the terminal reaches them as an orderly SIGTERM from here; if this process is killed they run on, and the next
-`respkv cluster` leaves them alone.
+The supervisor starts each node once, polls it with INFO twice a second, and prints every change of state. It stops the
+nodes that it started when it receives a termination signal, when its terminal closes, and when it fails itself. It
+never restarts a node, and neither starts nor stops a node that is already running.
+
+Each node runs in its own session, so a Ctrl-C reaches it only as a SIGTERM from the supervisor. If the supervisor is
+killed, the nodes keep running and the next `respkv cluster` leaves them alone.
 """
 
 from __future__ import annotations
@@ -39,14 +40,14 @@ from respkv.system.signals import WITHOUT_EFFECT
 
 POLL_S: Final = 0.5
 STOP_S: Final = 10.0
-PATIENCE_S: Final = 15.0
+READY_WARNING_S: Final = 15.0
 LOG_FILE: Final = "respkv.log"
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 
 
 @dataclass
 class Process:
-    """A node as seen from here."""
+    """The supervisor's view of one node."""
 
     directory: Path
     config: Config
@@ -54,7 +55,7 @@ class Process:
     client: Client | None = None
     up: bool = False
     ever_up: bool = False
-    stranger: str = ""  # what answers at the node's address and is not the node
+    other_server: str = ""  # describes a different server that responds at the node's address
     status: NodeStatus = field(init=False)
 
     def __post_init__(self) -> None:
@@ -74,55 +75,54 @@ class Process:
         return self.directory / LOG_FILE
 
     def poll(self) -> bool:
-        """Asks the node for its state; True if it answers. `stranger` says what answers in its place, if anything."""
+        """Requests the node's state and returns whether it responded. Sets `other_server` if a different server did."""
         self.status.shards = {}
-        self.stranger = ""
+        self.other_server = ""
         try:
             if self.client is None:
                 self.client = Client(self.address, timeout_s=1.0)
             info = parse_info(self.client.text("INFO", "raft", "respkv"))
         except ClientError as error:
-            self._hang_up()
+            self._disconnect()
             if not error.code or error.code in ("LOADING", "CLUSTERDOWN"):
                 return False
-            # It is there, if it refuses; who it is only its process can tell then.
+            # A server that rejects INFO is running, but only the pid file can tell whether it is this node.
             if not self.runs:
-                self.stranger = f"{error.code} is all that it tells"
+                self.other_server = f"it replies only with {error.code}"
             return self.runs
-        self.stranger = self._stranger(info)
-        if self.stranger:
-            self._hang_up()
+        self.other_server = self._other_server(info)
+        if self.other_server:
+            self._disconnect()
             return False
         self.status.shards = parse_shards(info)
         return True
 
     @property
     def runs(self) -> bool:
-        """Whether there is a process of this node, whoever started it."""
+        """Whether this node has a running process, whoever started it."""
         return self.child is not None or running_pid(self.directory) is not None
 
-    def _hang_up(self) -> None:
+    def _disconnect(self) -> None:
         if self.client is not None:
             self.client.close()
         self.client = None
 
-    def _stranger(self, info: dict[str, str]) -> str:
-        """Who answers, if it is not this node of this cluster; else nothing."""
+    def _other_server(self, info: dict[str, str]) -> str:
+        """Describes the server that sent `info`, or returns "" if it is this node."""
         if "node" not in info or "cluster_id" not in info:
-            return "not a node of respkv"
+            return "not a respkv node"
         if info["cluster_id"] != self.config.cluster.id:
             return f"node {info['node']} of another cluster"
         return f"node {info['node']} of this cluster" if info["node"] != self.name else ""
 
 
 def node_command(directory: Path) -> list[str]:
-    """The command line of a node."""
+    """Returns the command line that starts the node in `directory`."""
     return launch.command("respkv", "server", "--config", str(directory / "respkv.toml"))
 
 
 def node_environment() -> dict[str, str]:
-    """The environment for the nodes: as here, without what is each node's own, and what the cluster is. Their files say
-    that."""
+    """Returns this process's environment without per-node and cluster options, which come from the nodes' files."""
     return {key: value for key, value in os.environ.items() if key not in _own_variables()}
 
 
@@ -133,7 +133,7 @@ def _own_variables() -> frozenset[str]:
 
 
 class Supervisor:
-    """The nodes by directory, from start to stop."""
+    """Starts, monitors and stops the nodes in the given directories."""
 
     def __init__(self, configs: dict[Path, Config]) -> None:
         self._processes = [Process(directory.resolve(), config) for directory, config in configs.items()]
@@ -141,21 +141,21 @@ class Supervisor:
         self._stop = threading.Event()
         self._signals = 0
         self._ready = False
-        self._complained = False
+        self._warned = False
         self._started = time.monotonic()
 
     def run(self) -> int:
-        """Starts the nodes and watches until a signal, then stops them. 0 if none had to be killed, else 1.
+        """Starts the nodes, monitors them until a signal arrives, and then stops them.
 
-        Also returns 1 if every node has ended.
+        Returns 1 if a node had to be killed or every node has exited, otherwise 0.
         """
         handlers = dict.fromkeys(WITHOUT_EFFECT, signal.SIG_IGN) | dict.fromkeys(SIGNALS, self._on_signal)
-        if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # by nohup
+        if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # started with nohup
             del handlers[signal.SIGHUP]
         old = {number: signal.signal(number, handler) for number, handler in handlers.items()}
         try:
             if left_out := variables(os.environ, _own_variables())[0]:
-                say(f"not for nodes on one machine, whose files have their own: {', '.join(left_out)}")
+                say(f"ignoring variables that each node's own file sets: {', '.join(left_out)}")
             for process in self._processes:
                 self._start(process)
             return self._shut_down() if self._watch() else 1
@@ -167,9 +167,9 @@ class Supervisor:
                 signal.signal(number, handler)
 
     def _watch(self) -> bool:
-        """Until a signal; False if every node has ended."""
+        """Polls the nodes until a signal arrives. Returns False if every node has exited."""
         while not self._stop.is_set():
-            self._look()
+            self._poll_nodes()
             if not any(_alive(process) for process in self._processes):
                 say("no node is running")
                 return False
@@ -183,9 +183,9 @@ class Supervisor:
     def _start(self, process: Process) -> None:
         pid = running_pid(process.directory)
         if pid:
-            say(f"{process.name} already runs as process {pid}: left alone")
+            say(f"{process.name} is already running as process {pid}: left alone")
             return
-        if _taken(process.address):
+        if _is_port_in_use(process.address):
             say(f"{process.name}: port {process.address} is already in use: not started")
             return
         try:
@@ -201,47 +201,47 @@ class Supervisor:
                 )
         except OSError as error:
             if error.errno == errno.EAGAIN:
-                reason = "no more processes can be started: raise it, or the container's pids limit"
+                reason = "cannot start another process: raise this limit or the container's pids limit"
                 raise ConfigError("ulimit -u", reason) from None
             raise ConfigError(str(process.log), error.strerror or str(error)) from None
 
-    def _look(self) -> None:
-        """One round: children that ended, nodes that came or went, leaders that changed."""
+    def _poll_nodes(self) -> None:
+        """Polls each node once and reports exits, changes in availability and leader changes."""
         for process in self._processes:
             if process.child is not None and process.child.poll() is not None:
-                say(f"{process.name} down: {_ending(process.child.returncode)}; see {process.log}")
+                say(f"{process.name} down: {_describe_exit(process.child.returncode)}; see {process.log}")
                 if not process.ever_up:
-                    say(f"{process.name} said last: {_last_line(process.log)}")
+                    say(f"{process.name} last log line: {_last_line(process.log)}")
                 process.child = None
                 process.up = False
                 process.status.shards = {}
                 continue
-            before = process.stranger
+            before = process.other_server
             answers = process.poll()
             if answers and not process.up:
-                self._note_up(process)
-            elif process.stranger not in ("", before):
-                say(f"{process.name}: something else answers at {process.address}: {process.stranger}")
+                self._report_up(process)
+            elif process.other_server not in ("", before):
+                say(f"{process.name}: another server responds at {process.address}: {process.other_server}")
             elif process.up and not answers:
-                say(f"{process.name} does not answer")
+                say(f"{process.name} is not responding")
             process.up = answers
-        self._look_at_leaders()
+        self._poll_leaders()
         if not self._ready and self._is_ready():
             self._ready = True
             print_connections(self._processes)
-        elif not self._ready and not self._complained and time.monotonic() > self._started + PATIENCE_S:
-            self._complained = True
-            self._say_what_is_missing()
+        elif not self._ready and not self._warned and time.monotonic() > self._started + READY_WARNING_S:
+            self._warned = True
+            self._report_not_ready()
 
-    def _say_what_is_missing(self) -> None:
-        silent = [process.name for process in self._processes if not process.up]
+    def _report_not_ready(self) -> None:
+        unresponsive = [process.name for process in self._processes if not process.up]
         shards = range(self._processes[0].config.cluster.shards)
         leaderless = [str(shard) for shard in shards if not self._leaders.get(shard)]
-        missing = [f"{', '.join(silent)} to answer"] if silent else []
+        missing = [f"{', '.join(unresponsive)} to respond"] if unresponsive else []
         missing += [f"a leader of shard {', '.join(leaderless)}"] if leaderless else []
         say(f"not ready yet: waiting for {' and '.join(missing)}")
 
-    def _note_up(self, process: Process) -> None:
+    def _report_up(self, process: Process) -> None:
         if process.child is not None:
             who = f"process {process.child.pid}"
         else:
@@ -249,7 +249,7 @@ class Supervisor:
         say(f"{process.name} up at {process.address} ({who})")
         process.ever_up = True
 
-    def _look_at_leaders(self) -> None:
+    def _poll_leaders(self) -> None:
         leaders = find_leaders(process.status for process in self._processes)
         for shard, leader in leaders.items():
             before = self._leaders.get(shard)
@@ -258,19 +258,19 @@ class Supervisor:
                 say(f"shard {shard}: {text if leader else 'no leader'}")
         for shard, before in self._leaders.items():
             if shard not in leaders and before is not None and self._ready:
-                say(f"shard {shard}: no replica answers")
+                say(f"shard {shard}: no replica responds")
                 leaders[shard] = None
         self._leaders |= leaders
 
     def _is_ready(self) -> bool:
-        """Every node that lives answers, and every shard has a leader."""
-        living = [process for process in self._processes if _alive(process)]
+        """Whether every running node responds and every shard has a leader."""
+        running = [process for process in self._processes if _alive(process)]
         shards = self._processes[0].config.cluster.shards
         leaders = [leader for leader in self._leaders.values() if leader]
-        return bool(living) and all(process.up for process in living) and len(leaders) == shards
+        return bool(running) and all(process.up for process in running) and len(leaders) == shards
 
     def _shut_down(self) -> int:
-        """SIGTERM to the nodes started here; after STOP_S seconds, or at a second signal, SIGKILL."""
+        """Sends SIGTERM to the nodes started here, then SIGKILL after STOP_S seconds or on a second signal."""
         children = [process for process in self._processes if process.child is not None]
         for process in self._processes:
             if process.child is None and process.up:
@@ -291,16 +291,16 @@ class Supervisor:
             _child(process).wait()
             say(f"{process.name} did not stop in time: killed")
         for process in children:
-            # One that had not got far enough to heed the signal has done as it was told, too.
+            # A node that SIGTERM ended before it had installed its handler also counts as stopped cleanly.
             if process not in killed and _child(process).returncode not in (0, -signal.SIGTERM):
-                say(f"{process.name} ended: {_ending(_child(process).returncode)}; see {process.log}")
+                say(f"{process.name} exited: {_describe_exit(_child(process).returncode)}; see {process.log}")
         if not killed:
             say("stopped")
         return 1 if killed else 0
 
 
 def print_connections(processes: list[Process]) -> None:
-    """How to connect, once the cluster is ready."""
+    """Prints the nodes' addresses and connection examples once the cluster is ready."""
     from rich.table import Table
 
     table = Table("node", "standalone view", "cluster view", "process", box=None, pad_edge=False)
@@ -311,39 +311,39 @@ def print_connections(processes: list[Process]) -> None:
         table.add_row(process.name, f"{node.host}:{node.port}", f"{node.host}:{node.cluster_port}", state)
     first = next(process for process in processes if process.up).config.self_node
     cluster = processes[0].config.cluster
-    say(f"ready: {extent(cluster)}")
+    say(f"ready: {describe_cluster(cluster)}")
     host = "" if first.host in ("127.0.0.1", "localhost") else f" -h {first.host}"
     with _output():
         print()
         console().print(table)
         print(f"""
-  redis-cli{host} -p {first.port}          looks like one Redis server, any node will do
-  redis-cli{host} -c -p {first.cluster_port}       looks like a Redis Cluster
+  redis-cli{host} -p {first.port}          acts as one Redis server; use any node
+  redis-cli{host} -c -p {first.cluster_port}       acts as a Redis Cluster
   redis.Redis(host="{first.host}", port={first.port}, decode_responses=True)
   redis.RedisCluster(host="{first.host}", port={first.cluster_port}, decode_responses=True)
 
-{_on_shards(cluster)}
-{_on_stopping(processes)}
+{_shard_hint(cluster)}
+{_stop_hint(processes)}
 """)
 
 
-def _on_stopping(processes: list[Process]) -> str:
+def _stop_hint(processes: list[Process]) -> str:
     started = [process.child is not None for process in processes]
     if not any(started):
         return "None of the nodes was started here: Ctrl-C leaves them running."
     return "Ctrl-C stops the nodes." if all(started) else "Ctrl-C stops the nodes that were started here."
 
 
-def _on_shards(cluster: Cluster) -> str:
+def _shard_hint(cluster: Cluster) -> str:
     if cluster.shards > 1:
-        return "A transaction, or a command with several keys, needs them on one shard: {user1}:name, {user1}:age."
+        return "A transaction or multi-key command needs all its keys on one shard: {user1}:name, {user1}:age."
     return (
-        "One shard: transactions and commands take any keys together. Several share the load between nodes, but want\n"
-        "the keys of a transaction on one of them: respkv cluster NEW-DIR --shards 3"
+        "One shard: transactions and commands can combine any keys. Several shards spread the load, but require\n"
+        "the keys of a transaction to be on one shard: respkv cluster NEW-DIR --shards 3"
     )
 
 
-def extent(cluster: Cluster) -> str:
+def describe_cluster(cluster: Cluster) -> str:
     counts = (len(cluster.nodes), "node"), (cluster.shards, "shard"), (cluster.replicas, "replica")
     return ", ".join(counted(*count) for count in counts) + " of each"
 
@@ -355,11 +355,11 @@ def say(text: str) -> None:
 
 @contextmanager
 def _output() -> Iterator[None]:
-    """When the terminal is closed, or who reads is gone, the nodes still need a supervisor: a silent one then."""
+    """Discards further output once the terminal or pipe is closed, so that supervision continues."""
     try:
         yield
         sys.stdout.flush()
-    except (OSError, SystemExit):  # the latter is what `rich` makes of a broken pipe
+    except (OSError, SystemExit):  # `rich` turns a broken pipe into SystemExit
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
@@ -373,8 +373,8 @@ def _child(process: Process) -> subprocess.Popen[bytes]:
     return process.child
 
 
-def _taken(address: Address) -> bool:
-    """Does somebody listen there?"""
+def _is_port_in_use(address: Address) -> bool:
+    """Whether a server accepts connections at `address`."""
     try:
         Client(replace(address, password=""), timeout_s=1.0).close()
     except ClientError:
@@ -382,7 +382,7 @@ def _taken(address: Address) -> bool:
     return True
 
 
-def _ending(status: int) -> str:
+def _describe_exit(status: int) -> str:
     if status < 0:
         return f"killed by {signal.Signals(-status).name}"
     return f"exit status {status}"

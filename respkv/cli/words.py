@@ -1,4 +1,4 @@
-"""How the command line reads paths and complains, and writes counts and tables."""
+"""Helpers for the command line: path arguments, error messages, plurals, tables and progress bars."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from respkv.config import ConfigError
-from respkv.config.typed import path_meant
+from respkv.config.typed import resolve_path
 from respkv.config.values import directory
 from respkv.printable import printable
 
@@ -27,16 +27,16 @@ def complain(problem: object) -> None:
 
 
 def refuse(reason: object) -> int:
-    """Says on one line why something cannot be done; returns the exit status for that."""
+    """Prints a usage error on one line and returns its exit status, 2."""
     complain(" ".join(str(reason).split()).rstrip("."))
     return 2
 
 
 def path_given(written: str, text: str) -> Path:
-    """The file or directory that `text` stands for; `written` is what it was given as. Raises ConfigError."""
+    """Resolves the path `text` that was given for the argument named `written`. Raises ConfigError."""
     try:
-        meant, remark = path_meant(text, Path())
-        found = directory(meant)
+        resolved, remark = resolve_path(text, Path())
+        found = directory(resolved)
     except ValueError as error:
         raise ConfigError(written, str(error)) from None
     if remark:
@@ -45,12 +45,12 @@ def path_given(written: str, text: str) -> Path:
 
 
 def counted(count: int, noun: str) -> str:
-    """`1 shard`, `3 shards`."""
+    """Returns a count with its noun in the right number: `1 shard`, `3 shards`."""
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def console(*, stderr: bool = False) -> Console:
-    """What prints tables: as wide as the terminal, and whole where there is none.
+    """Returns a console that fits tables to the terminal, and does not truncate them when output is redirected.
 
     It interprets neither markup nor emoji codes in strings; pass a `rich.text.Text` for a style.
     """
@@ -70,7 +70,7 @@ def cell(value: object, style: str = "") -> Text:
 
 @contextmanager
 def progress(what: str) -> Iterator[Callable[[int, int], None]]:
-    """A bar on the terminal, if there is one. Call what this gives with how much is done, and the whole."""
+    """Shows a progress bar if standard error is a terminal. Yields a callback that takes `(done, total)`."""
     from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 
     errors = console(stderr=True)

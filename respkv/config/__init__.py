@@ -1,12 +1,12 @@
-"""The configuration: one tree of frozen dataclasses, every value typed and checked before anything starts.
+"""The configuration: a tree of frozen dataclasses whose values are typed and validated before a node starts.
 
-A value comes from the first of these that has it: a flag (`--port 7001`), the environment (`RESPKV_PORT=7001`), the
-TOML file (`port = 7001`), the default. In the environment and on the command line the keys of the `[cluster]` table
-begin with `cluster-` (`RESPKV_CLUSTER_SHARDS`, `--cluster-shards`). An unknown key or a bad value is a `ConfigError`:
-one line that names the option. Relative paths in a file are relative to that file's directory.
+In order of precedence, a value comes from a flag (`--port 7001`), the environment (`RESPKV_PORT=7001`), the TOML file
+(`port = 7001`) or the default. In the environment and on the command line, the keys of the `[cluster]` table have the
+prefix `cluster-` (`RESPKV_CLUSTER_SHARDS`, `--cluster-shards`). An unknown key or an invalid value raises
+`ConfigError`, whose message is one line that names the option. Relative paths in a file are relative to its directory.
 
-`tree` declares the options, `values` what a value may be, `load` brings the sources together, `live` holds the
-configuration of a running server, in which CONFIG SET may change some options.
+`tree` declares the options, `values` parses their values, `load` merges the sources, and `live` holds the configuration
+of a running server, which CONFIG SET can change.
 """
 
 from respkv.config.live import Live, Parameter, parameters

@@ -1,8 +1,8 @@
-"""Which variables of the environment are options.
+"""Selects the environment variables that set options.
 
-Others have variables that begin with `RESPKV_`, too. Kubernetes and Docker describe a service to its neighbours: beside
-one that is called `respkv` there are `RESPKV_PORT=tcp://10.0.0.1:6379`, `RESPKV_SERVICE_HOST` and more. Those are left
-alone. So is an option's variable without a value, which a compose file makes of one that is not set.
+Kubernetes and Docker also set variables with the prefix `RESPKV_`: for a service named `respkv` they set
+`RESPKV_PORT=tcp://10.0.0.1:6379`, `RESPKV_SERVICE_HOST` and others. These are ignored. Empty variables are ignored too,
+because a compose file turns an unset variable into an empty one.
 """
 
 from __future__ import annotations
@@ -14,13 +14,15 @@ from typing import Final
 from respkv.config.tree import ENVIRONMENT_PREFIX
 from respkv.config.typed import did_you_mean
 
-CONFIG_VARIABLE: Final = ENVIRONMENT_PREFIX + "CONFIG"  # the file's name, read by the command line
+CONFIG_VARIABLE: Final = ENVIRONMENT_PREFIX + "CONFIG"  # names the file; read by the command line
 _ADDRESS: Final = re.compile(r"(tcp|udp|sctp)://\S+")
 _LINK: Final = re.compile(r"\w+_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)|[^_]+_ENV_\w+")
 
 
 def variables(environ: Mapping[str, str], known: Collection[str]) -> tuple[dict[str, str], list[str]]:
-    """The variables that set one of the options `known`; and those that nobody knows, each with what it may mean."""
+    """Returns the variables that set a `known` option, and the unknown names, each with a
+    suggestion if one is close.
+    """
     found, unknown = {}, []
     names = [name.removeprefix(ENVIRONMENT_PREFIX) for name in known]
     for name, value in environ.items():

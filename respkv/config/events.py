@@ -1,4 +1,4 @@
-"""`notify-keyspace-events`: classes of events as letters, as Redis writes them."""
+"""Parses `notify-keyspace-events`, in which each letter selects a class of events, as in Redis."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _BITS: Final = _LETTERS | {"K": KEYSPACE, "E": KEYEVENT, "m": _MISS, "A": _ALL}
 
 
 def events_mask(text: str) -> int:
-    """The classes that `text` names, as bits. Raises ValueError."""
+    """Returns the event classes in `text` as a bit mask. Raises ValueError."""
     unknown = set(text) - _BITS.keys()
     if unknown:
         raise ValueError("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")
@@ -27,9 +27,9 @@ def events_mask(text: str) -> int:
 
 
 def events(value: object) -> str:
-    """A parser: the same classes in the words that CONFIG GET shows."""
+    """Parses the option and returns it in the canonical form that CONFIG GET shows."""
     if not isinstance(value, str):
-        raise ValueError("must be a text of letters")
+        raise ValueError("must be a string of event class letters")
     mask = events_mask(value)
     everything = mask & _ALL == _ALL
     found = "A" if everything else ""

@@ -1,9 +1,8 @@
-"""`client-output-buffer-limit`: what may wait for a client that does not read, by class, as Redis writes it.
+"""Parses `client-output-buffer-limit`, which limits the unread output of a client by its class, as in Redis.
 
-`normal 0 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60`: for each class the hard limit in bytes, the soft
-one, and the seconds after which being above the soft one is too much; 0 is no limit. A text may name some of the
-classes; the others stay as they are. A single size, which files and flags may give but not CONFIG SET, limits what
-normal clients may leave unread.
+In `normal 0 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60`, each class has a hard limit in bytes, a soft
+limit in bytes, and the seconds for which the soft limit may be exceeded; 0 means no limit. Classes that a value omits
+keep their limits. Files and flags, but not CONFIG SET, also accept a single size: the hard limit of normal clients.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from respkv.config.values import INT_MAX, ULONG_MAX, memory, split, whole
+from respkv.config.values import INT_MAX, ULONG_MAX, memory, parse_strtoll, split
 
 _BYTES: Final = memory(0, ULONG_MAX)
 _NAMES: Final = {"normal": "normal", "slave": "slave", "replica": "slave", "pubsub": "pubsub"}
@@ -20,7 +19,7 @@ _NAMES: Final = {"normal": "normal", "slave": "slave", "replica": "slave", "pubs
 
 @dataclass(frozen=True)
 class Limit:
-    """Bytes that may wait: never more than `hard_bytes`, nor more than `soft_bytes` for longer than `soft_s`."""
+    """Unread output may never exceed `hard_bytes`, nor exceed `soft_bytes` for longer than `soft_s`."""
 
     hard_bytes: int = 0
     soft_bytes: int = 0
@@ -32,7 +31,10 @@ class Limit:
 
 @dataclass(frozen=True)
 class OutputLimits:
-    """`pubsub`: subscribers and monitors. There are no clients of the class `slave`; its limits are kept for show."""
+    """The output limit of each client class.
+
+    `pubsub` covers subscribers and monitors. `slave` is only reported, because no client has that class.
+    """
 
     normal: Limit = Limit()
     slave: Limit = Limit(256 << 20, 64 << 20, 60)
@@ -43,7 +45,7 @@ class OutputLimits:
 
 
 def output_limits(current: OutputLimits) -> Callable[[object], OutputLimits]:
-    """A parser of what is to replace `current`, or a part of it."""
+    """Returns a parser whose result keeps the `current` limits of the classes that the value omits."""
 
     def parse(value: object) -> OutputLimits:
         if isinstance(value, OutputLimits):
@@ -66,14 +68,14 @@ def output_limits(current: OutputLimits) -> Callable[[object], OutputLimits]:
 
 
 def _seconds(word: str) -> int:
-    seconds = whole(word)
+    seconds = parse_strtoll(word)
     if not 0 <= seconds <= INT_MAX:
         raise ValueError(word)
     return seconds
 
 
 def output_limits_or_size(value: object) -> OutputLimits:
-    """A parser of what a file or a flag says."""
+    """Parses the option from a file or flag, where a single size is also accepted."""
     try:
         return OutputLimits(normal=Limit(_BYTES(value)))
     except ValueError:

@@ -1,4 +1,4 @@
-"""The configuration of a running server: what CONFIG GET shows and CONFIG SET may change."""
+"""The configuration of a running server, as CONFIG GET reports it and CONFIG SET changes it."""
 
 from __future__ import annotations
 
@@ -13,23 +13,26 @@ from respkv.config.redis import ALIASES, FIXED, IMMUTABLE, WITHOUT_EFFECT, as_te
 from respkv.config.tree import Config, options
 from respkv.config.values import Parser, choice, lines
 
-# Redis's name and words for `log-level`.
+# Mappings between the values of Redis's `loglevel` and those of `log-level`.
 _LOG_LEVELS: Final = {"debug": "debug", "verbose": "info", "notice": "info", "warning": "warning"}
 _LOGLEVELS: Final = {"debug": "debug", "info": "notice", "warning": "warning", "error": "warning"}
 
 
 @dataclass(frozen=True)
 class Parameter:
-    """One line of CONFIG GET. `live`: CONFIG SET may change it; `parse` (text to value) raises ValueError."""
+    """One parameter of CONFIG GET.
+
+    CONFIG SET may change it if it is `live`. `parse` converts text to a value or raises ValueError.
+    """
 
     value: str = dataclasses.field(repr=False)  # may be a password
     live: bool
-    field: str | None = None  # of Config; None for what has no effect
+    field: str | None = None  # the field of `Config`; None if the parameter has no effect
     parse: Parser | None = None
-    immutable: bool = False  # as in Redis
+    immutable: bool = False  # Redis also rejects every CONFIG SET of it
 
     def takes(self, text: str) -> bool:
-        """Whether CONFIG SET may set it to `text`: what is merely fixed here may be set to what it is."""
+        """Whether CONFIG SET accepts `text`. A fixed parameter accepts its current value unless it is immutable."""
         return self.live or (text == self.value and not self.immutable)
 
 
@@ -38,9 +41,9 @@ def _log_level(value: object) -> str:
 
 
 def parameters(config: Config, remembered: Mapping[str, str] | None = None) -> dict[str, Parameter]:
-    """Every parameter that CONFIG GET knows, by name; the `[cluster]` table is not among them.
+    """Returns every parameter of CONFIG GET by name, which excludes the `[cluster]` table.
 
-    `remembered` are the values that were set of those without effect.
+    `remembered` holds the values that CONFIG SET has given to parameters without effect.
     """
     found = {name: Parameter(value, live=False, immutable=name in IMMUTABLE) for name, value in FIXED.items()}
     for name, (default, parse) in WITHOUT_EFFECT.items():
@@ -51,8 +54,8 @@ def parameters(config: Config, remembered: Mapping[str, str] | None = None) -> d
         if "." in name:
             continue
         current = getattr(config, option.field)
-        if option.parse is not lines:  # such lists have no place on one line, as in Redis
-            # A text may name some of several values, for a value that is to replace them.
+        if option.parse is not lines:  # as in Redis, CONFIG GET omits multi-line options
+            # A new output limit may name only some classes, so its parser needs the current value.
             parser = output_limits(current) if isinstance(current, OutputLimits) else option.parse
             found[name] = Parameter(as_text(current), option.live, option.field, parser, name in IMMUTABLE)
     for alias, name in ALIASES.items():
@@ -61,11 +64,11 @@ def parameters(config: Config, remembered: Mapping[str, str] | None = None) -> d
 
 
 class Live:
-    """Holds the current `config`. Who keeps a copy of a value that may change registers with `watch`."""
+    """Holds the current `config`. A component that caches a changeable value registers with `watch`."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
-        self.changed: set[str] = set()  # fields of `Config` that were set since the start
+        self.changed: set[str] = set()  # the fields of `Config` that have changed since startup
         self._remembered: dict[str, str] = {}
         self._watchers: list[Callable[[Config], None]] = []
         self._guards: list[Callable[[Config], None]] = []
@@ -79,17 +82,17 @@ class Live:
         return parameters(self.config, self._remembered)
 
     def number(self, name: str) -> int:
-        """What is set of a number that is no option of respkv: one of `respkv.config.redis.WITHOUT_EFFECT`."""
+        """Returns the current value of a numeric parameter in `respkv.config.redis.WITHOUT_EFFECT`."""
         return int(self._remembered.get(name, WITHOUT_EFFECT[name][0]))
 
     def guard(self, check: Callable[[Config], None]) -> None:
-        """Has `check` look at each configuration to be; it raises ConfigError to refuse it."""
+        """Registers `check` to validate each new configuration; it raises ConfigError to reject one."""
         self._guards.append(check)
 
     def set(self, pairs: Mapping[str, str]) -> None:
-        """Changes all of `pairs` (name to text) or nothing.
+        """Sets all parameters in `pairs` (name to text), or none of them.
 
-        Raises KeyError(name) for a name nobody knows and ConfigError for one that is fixed or a value that is refused.
+        Raises KeyError(name) for an unknown name, and ConfigError for a fixed parameter or a rejected value.
         """
         known = self.parameters()
         changes: dict[str, Any] = {}
@@ -99,7 +102,7 @@ class Live:
             if not parameter.takes(text):
                 raise ConfigError(name, "can't set immutable config")
             if not parameter.live or parameter.parse is None:
-                continue  # it is what it is to be
+                continue  # a fixed parameter is set to its current value
             try:
                 value = parameter.parse(text)
             except ValueError as error:
@@ -116,7 +119,7 @@ class Live:
         self.adapt(config)
 
     def adapt(self, config: Config) -> None:
-        """Has `config` hold without asking anybody: it is what the system leaves of the one that was asked for."""
+        """Installs `config` without running the guards, for example after adjusting it to a system limit."""
         self.config = config
         for watcher in self._watchers:
             watcher(config)

@@ -1,4 +1,4 @@
-"""Brings flags, environment, file and defaults together into one checked `Config`."""
+"""Merges flags, environment, file and defaults into one validated `Config`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any, Final
 from respkv.config.environment import variables
 from respkv.config.toml import read_toml
 from respkv.config.tree import ENVIRONMENT_PREFIX, Cluster, ClusterNode, Config, Option, Remark, options
-from respkv.config.typed import bare, did_you_mean, path_meant
+from respkv.config.typed import bare, did_you_mean, resolve_path
 from respkv.config.values import HOST, NODE_ID, PORT, PORT_OR_ZERO, Parser, directory, lines, path, shown
 
 CLUSTER_PORT_OFFSET: Final = 1_000
@@ -24,7 +24,7 @@ _NODE_TEXT: Final = re.compile(r"([^=]+)=(\[[^]]+\]|[^:]+):([0-9]+)")
 
 
 class ConfigError(ValueError):
-    """A configuration that cannot be used. `option` is the name as the user wrote it, str() the whole line."""
+    """An invalid configuration. `option` is the name as the user wrote it, and `str()` is the whole message."""
 
     def __init__(self, option: str, reason: str) -> None:
         super().__init__(f"{option}: {reason}")
@@ -35,10 +35,10 @@ class ConfigError(ValueError):
 def load(
     file: Path | None = None, environ: Mapping[str, str] | None = None, flags: Mapping[str, str] | None = None
 ) -> Config:
-    """The configuration from all sources. `flags` are texts by flag name without dashes: `{"cluster-port": "8001"}`.
+    """Loads the configuration from all sources. Raises ConfigError.
 
-    `environ` is the process's own if not given. What can be used but may not be what was meant is in `Config.remarks`.
-    Raises ConfigError.
+    `flags` maps flag names without leading dashes to text: `{"cluster-port": "8001"}`. `environ` defaults to the
+    process's environment. Warnings about values that are valid but probably unintended are in `Config.remarks`.
     """
     remarks: list[Remark] = []
     values: dict[str, Any] = {}
@@ -104,7 +104,7 @@ def _from_text(written: str, name: str, text: str, remarks: list[Remark]) -> Any
 
 
 def _value(written: str, option: Option, value: object, remarks: list[Remark], folder: Path = Path()) -> Any:
-    """What `option` is set to by `value`, which may be typed with less care than CONFIG SET asks for.
+    """Parses a value of `option`. Unlike CONFIG SET, it tolerates surrounding whitespace and quotes.
 
     Paths are relative to `folder`.
     """
@@ -113,14 +113,16 @@ def _value(written: str, option: Option, value: object, remarks: list[Remark], f
     plain = bare(value)
     if option.secret:
         if plain != value or any(character.isspace() and character != " " for character in value):
-            remarks.append(Remark(written, "white space or quotes around it, or other spaces in it, belong to it"))
+            remarks.append(
+                Remark(written, "its surrounding whitespace or quotes, or unusual spaces, are part of the value")
+            )
         return _parse(written, option.parse, value)
     if option.parse not in (path, directory):
         return _parse(written, option.parse, plain)
-    meant, remark = _parse(written, lambda text: path_meant(text, folder), value)
+    resolved, remark = _parse(written, lambda text: resolve_path(text, folder), value)
     if remark:
         remarks.append(Remark(written, remark))
-    found = _parse(written, option.parse, meant)
+    found = _parse(written, option.parse, resolved)
     return None if found is None else folder / found
 
 
@@ -136,24 +138,24 @@ def _nodes_from_tables(written: str, tables: object) -> tuple[ClusterNode, ...]:
         raise ConfigError(written, "must be written as [[cluster.nodes]] tables")
     nodes = []
     for number, table in enumerate(tables, 1):
-        place = f"{written} {number}"
+        location = f"{written} {number}"
         for key in table:
             if key not in _NODE_KEYS:
-                raise ConfigError(f"{place}: {key}", "unknown option" + did_you_mean(key, _NODE_KEYS))
+                raise ConfigError(f"{location}: {key}", "unknown option" + did_you_mean(key, _NODE_KEYS))
         for key in ("id", "host", "port"):
             if key not in table:
-                raise ConfigError(f"{place}: {key}", "must be given")
+                raise ConfigError(f"{location}: {key}", "is required")
         table = {key: bare(value) if isinstance(value, str) else value for key, value in table.items()}
         found = {
-            key.replace("-", "_"): _parse(f"{place}: {key}", parse, table.get(key, 0))
+            key.replace("-", "_"): _parse(f"{location}: {key}", parse, table.get(key, 0))
             for key, parse in _NODE_KEYS.items()
         }
-        nodes.append(_with_ports(place, ClusterNode(**found)))
+        nodes.append(_with_ports(location, ClusterNode(**found)))
     return tuple(nodes)
 
 
 def _nodes_from_text(written: str, nodes: str) -> tuple[ClusterNode, ...]:
-    """`n1=10.0.0.1:6379,n2=10.0.0.2:6379`; the other ports follow from the first."""
+    """Parses `n1=10.0.0.1:6379,n2=10.0.0.2:6379`. Each node's other ports are derived from its client port."""
     found = []
     for part in filter(None, nodes.split(",")):
         match = _NODE_TEXT.fullmatch(part.strip())
@@ -166,7 +168,7 @@ def _nodes_from_text(written: str, nodes: str) -> tuple[ClusterNode, ...]:
 
 
 def _with_ports(written: str, node: ClusterNode) -> ClusterNode:
-    """The node with the ports that are 0 worked out from its first one."""
+    """Returns the node with each port that is 0 derived from its client port."""
     cluster_port = node.cluster_port or node.port + CLUSTER_PORT_OFFSET
     peer_port = node.peer_port or node.port + PEER_PORT_OFFSET
     for name, port in (("cluster-port", cluster_port), ("peer-port", peer_port)):
@@ -178,8 +180,9 @@ def _with_ports(written: str, node: ClusterNode) -> ClusterNode:
 
 
 def _resolve(values: dict[str, Any]) -> Config:
-    """From the values given to the whole configuration: what is left open follows from this node's entry, else is the
-    default; then checks what concerns more than one option.
+    """Builds the `Config` from the given values, and validates the constraints between options.
+
+    An unset value comes from this node's entry in `cluster.nodes` if that has it, otherwise from the default.
     """
     nodes: tuple[ClusterNode, ...] = values.pop(NODES, ())
     known = options()
@@ -223,10 +226,11 @@ def _check(config: Config) -> None:
     cluster = config.cluster
     if cluster.replicas > len(cluster.nodes):
         raise ConfigError(
-            "cluster.replicas", f"{cluster.replicas} replicas need as many nodes, not {len(cluster.nodes)}"
+            "cluster.replicas",
+            f"{cluster.replicas} replicas need at least {cluster.replicas} nodes, not {len(cluster.nodes)}",
         )
     if len(cluster.nodes) > 1 and not cluster.secret:
-        raise ConfigError("cluster.secret", "must be set, the same on every node, when there are several nodes")
+        raise ConfigError("cluster.secret", "must be set to the same value on every node of a multi-node cluster")
     if config.heartbeat_ms * 2 > config.election_timeout_ms:
         raise ConfigError(
             "heartbeat-ms",

@@ -1,10 +1,11 @@
-"""Parameters of Redis that are no options of respkv: what CONFIG shows of them, and what it takes.
+"""Redis parameters that are not respkv options, and how CONFIG GET and CONFIG SET treat them.
 
-`FIXED` have one possible answer here, and CONFIG SET says that they cannot be changed: another value would promise what
-respkv does not do (`replicaof`, `min-replicas-to-write` ...). `WITHOUT_EFFECT` have nothing to set here: CONFIG takes
-and shows them, so that tools and scripts which set them go on, and they change nothing but what OBJECT ENCODING says of
-collections; no file, flag or variable has them, a restart forgets them. `appendonly no` is among them as it only asks
-for less.
+A `FIXED` parameter has one possible value, and CONFIG SET rejects any other because it would promise behavior that
+respkv lacks (`replicaof`, `min-replicas-to-write` and so on).
+
+A parameter in `WITHOUT_EFFECT` is accepted and reported, so that tools and scripts that set it keep working. It changes
+nothing except what OBJECT ENCODING reports for collections. It cannot be set by a file, flag or variable, and a restart
+resets it. `appendonly no` is accepted because it only asks for a weaker guarantee.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ from respkv.config.values import (
     choice,
     integer,
     memory,
+    parse_strtoll,
     split,
     text,
-    whole,
     yes_no,
 )
 
@@ -44,7 +45,7 @@ IMMUTABLE: Final = frozenset({
     "server_cpulist", "set-proc-title", "slaveof", "socket-mark-id", "supervised", "syslog-enabled", "tcp-backlog",
     "unixsocket", "unixsocketperm",
 })  # fmt: skip
-"""Those that Redis, too, refuses to set, even to what they are."""
+"""The parameters that Redis also refuses to set, even to their current value."""
 
 ALIASES: Final = {
     "cluster-slave-no-failover": "cluster-replica-no-failover",
@@ -59,7 +60,7 @@ ALIASES: Final = {
     "slaveof": "replicaof", "zset-max-ziplist-entries": "zset-max-listpack-entries",
     "zset-max-ziplist-value": "zset-max-listpack-value",
 }  # fmt: skip
-"""Other names for the same."""
+"""Maps each alternative name to the parameter's canonical name."""
 
 _SWITCHES: Final = {
     "activedefrag": "no", "activerehashing": "yes", "aof-disable-auto-gc": "no", "aof-load-truncated": "yes",
@@ -76,8 +77,8 @@ _SWITCHES: Final = {
     "tls-session-caching": "yes",
 }  # fmt: skip
 HIDDEN: Final = frozenset(("key-load-delay", "rdb-key-save-delay"))
-"""For Redis's own tests: shown only by their names."""
-_NUMBERS: Final = {  # default, least, most
+"""Parameters for Redis's test suite. CONFIG GET returns them by exact name only."""
+_NUMBERS: Final = {  # default, minimum, maximum
     "active-defrag-cycle-max": (25, 1, 99), "active-defrag-cycle-min": (1, 1, 99),
     "active-defrag-max-scan-fields": (1000, 1, LONG_MAX), "active-defrag-threshold-lower": (10, 0, 1000),
     "active-defrag-threshold-upper": (100, 0, 1000), "active-expire-effort": (1, 1, 10),
@@ -94,7 +95,7 @@ _NUMBERS: Final = {  # default, least, most
     "stream-node-max-entries": (100, 0, LONG_MAX), "tls-session-cache-size": (20_480, 0, INT_MAX),
     "tls-session-cache-timeout": (300, 0, INT_MAX), "zset-max-listpack-entries": (128, 0, LONG_MAX),
 }  # fmt: skip
-_SIZES: Final = {  # default, least, most
+_SIZES: Final = {  # default, minimum, maximum
     "active-defrag-ignore-bytes": (100 << 20, 1, LONG_MAX), "auto-aof-rewrite-min-size": (64 << 20, 0, LONG_MAX),
     "cluster-link-sendbuf-limit": (0, 0, ULONG_MAX), "hash-max-listpack-value": (64, 0, LONG_MAX),
     "hll-sparse-max-bytes": (3000, 0, LONG_MAX), "stream-node-max-bytes": (4096, 0, LONG_MAX),
@@ -108,9 +109,9 @@ _TEXTS: Final = ("ignore-warnings", "masterauth", "masteruser", "replica-announc
 
 
 def _save_points(value: str) -> str:
-    """`save`: pairs of seconds and changes."""
+    """Parses `save`: pairs of seconds and changes."""
     try:
-        numbers = [whole(word) for word in split(value)]
+        numbers = [parse_strtoll(word) for word in split(value)]
     except ValueError:
         numbers = [0]
     if len(numbers) % 2 or min(numbers[::2], default=1) < 1 or min(numbers[1::2], default=0) < 0:
@@ -119,18 +120,18 @@ def _save_points(value: str) -> str:
 
 
 def _clamped(parse: Parser, low: int, high: int) -> Parser:
-    """What `parse` takes becomes the nearest number from `low` to `high`."""
+    """Returns a parser that clamps the result of `parse` to the range from `low` to `high`."""
     return lambda value: min(max(parse(value), low), high)
 
 
 def _oom_scores(value: str) -> str:
-    """`oom-score-adj-values`: of a master, a replica, a child."""
+    """Parses `oom-score-adj-values`: the scores of a master, a replica and a child process."""
     words = split(value)
     if len(words) != 3:
         raise ValueError("wrong number of arguments")
     wrong = "Invalid oom-score-adj-values, elements must be between -2000 and 2000."
     try:
-        numbers = [whole(word) for word in words]
+        numbers = [parse_strtoll(word) for word in words]
     except ValueError:
         raise ValueError(wrong) from None
     if any(abs(number) > 2000 for number in numbers):
@@ -147,10 +148,10 @@ def _without_effect() -> dict[str, tuple[str, Parser]]:
     }
     for name, switch in _SWITCHES.items():
         found[name] = (switch, yes_no)
-    for name, (default, least, most) in _NUMBERS.items():
-        found[name] = (str(default), integer(least, most))
-    for name, (default, least, most) in _SIZES.items():
-        found[name] = (str(default), memory(least, most))
+    for name, (default, minimum, maximum) in _NUMBERS.items():
+        found[name] = (str(default), integer(minimum, maximum))
+    for name, (default, minimum, maximum) in _SIZES.items():
+        found[name] = (str(default), memory(minimum, maximum))
     for name, words in _CHOICES.items():
         found[name] = (words[0], choice(*words))
     for name in _TEXTS:
@@ -159,15 +160,15 @@ def _without_effect() -> dict[str, tuple[str, Parser]]:
 
 
 WITHOUT_EFFECT: Final = _without_effect()
-"""Name to default and parser; the value is what the parser made of the text, as text."""
+"""Maps each parameter without effect to its default and its parser. Parsed values are stored as text."""
 
 
 def as_text(value: Any) -> str:
-    """A value as CONFIG GET shows it."""
+    """Formats a value as CONFIG GET shows it."""
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, float):
         return f"{value:f}".rstrip("0").removesuffix(".")
-    if type(value) is tuple:  # not one of the named ones
+    if type(value) is tuple:  # named tuples have their own format
         return " ".join(map(as_text, value))
     return "" if value is None else str(value)

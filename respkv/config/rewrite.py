@@ -1,4 +1,4 @@
-"""CONFIG REWRITE: what CONFIG SET has changed, as the TOML file has it; comments and all else stay as they are."""
+"""CONFIG REWRITE: writes the changes made by CONFIG SET to the TOML file, preserving comments and layout."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from respkv.config.tree import Config, options
 
 
 def rewritten(config: Config, changed: set[str]) -> tuple[Path, bytes]:
-    """The file that `config` was read from, and its content with the fields `changed` up to date.
+    """Returns the path of the configuration file, and its content with the `changed` fields updated.
 
-    That is UTF-8 without a mark, however the file was saved. Raises ConfigError if there is no file, if it cannot be
-    parsed any more or cannot hold a value, and OSError.
+    The content is UTF-8 without a byte-order mark, whatever the original encoding. Raises OSError, and ConfigError if
+    there is no file, if it cannot be parsed, or if a value cannot be written as TOML.
     """
     if config.file is None:
         raise ConfigError("config", "The server is running without a config file")
@@ -38,5 +38,5 @@ def _toml(name: str, value: Any) -> Any:
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise ConfigError(name, f"{name} is not UTF-8, as a TOML file has to be") from None
+        raise ConfigError(name, f"{name} is not valid UTF-8, which a TOML file requires") from None
     return text

@@ -1,4 +1,4 @@
-"""The configuration file as text: read however an editor has saved it, and told line and cause where it is no TOML."""
+"""Reads the configuration file in any common encoding, and reports syntax errors with their line and likely cause."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from typing import Any, Final
 
 from respkv.fileio.textfile import without_mark
 
-# Categories of typographic quotes, of spaces, and of what is not seen at all.
-_LOOKS_LIKE_ANOTHER: Final = {"Pi", "Pf", "Ps", "Zs", "Cf"}
+# The Unicode categories of typographic quotes, spaces and invisible characters.
+_CONFUSABLE_CATEGORIES: Final = {"Pi", "Pf", "Ps", "Zs", "Cf"}
 
 
 def read_text(file: Path) -> str:
-    """A text in UTF-8 or UTF-16, its lines ended by `\\n`. Raises OSError, and ValueError with the reason."""
+    """Reads a UTF-8 or UTF-16 file and normalizes its line endings to `\\n`. Raises OSError and ValueError."""
     data = without_mark(file.read_bytes()).replace(b"\r\n", b"\n").replace(b"\r", b"\n")
     try:
         return data.decode()
@@ -25,7 +25,7 @@ def read_text(file: Path) -> str:
 
 
 def read_toml(file: Path) -> dict[str, Any]:
-    """Its tables. Raises OSError, and ValueError with the reason."""
+    """Parses a TOML file. Raises OSError, and ValueError with the reason."""
     text = read_text(file)
     try:
         return tomllib.loads(text)
@@ -34,13 +34,13 @@ def read_toml(file: Path) -> dict[str, Any]:
 
 
 def _cause(error: str, text: str) -> str:
-    """What is probably meant by an error that only says where something is wrong."""
-    place = re.search(r"at line (\d+)", error)
-    if place is None:
+    """Returns the likely cause of a TOML error as a suffix for its message, or "" if none is known."""
+    location = re.search(r"at line (\d+)", error)
+    if location is None:
         return ""
-    line = text.split("\n")[int(place[1]) - 1]
+    line = text.split("\n")[int(location[1]) - 1]
     for character in line:
-        if not character.isascii() and unicodedata.category(character) in _LOOKS_LIKE_ANOTHER:
+        if not character.isascii() and unicodedata.category(character) in _CONFUSABLE_CATEGORIES:
             name = unicodedata.name(character, "character").lower()
-            return f"; it has a {name} (U+{ord(character):04X})"
-    return '; text stands in quotes ("yes"), true and false are in lower case' if "Invalid value" in error else ""
+            return f"; the line contains a {name} (U+{ord(character):04X})"
+    return '; quote strings ("yes"), and write true and false in lower case' if "Invalid value" in error else ""

@@ -1,4 +1,4 @@
-"""The options: one tree of frozen dataclasses with, for each, its name, default, check and one sentence about it."""
+"""Declares every option, with its name, default, parser and description, in a tree of frozen dataclasses."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ from respkv.config.values import (
 )
 
 ENVIRONMENT_PREFIX: Final = "RESPKV_"
-SHARDS_MAX: Final = 100  # what respkv.cluster.ring can place
+SHARDS_MAX: Final = 100  # the most that respkv.cluster.ring can place
 _WILDCARDS: Final = {"*": "0.0.0.0", "-*": "-0.0.0.0", "::*": "::", "-::*": "-::"}  # noqa: S104
 POLICIES: Final = (
     "volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl",
@@ -55,16 +55,16 @@ POLICIES: Final = (
 def option(
     default: Any, name: str, parse: Parser, about: str, *, live: bool = False, secret: bool = False, own: bool = False
 ) -> Any:
-    """A dataclass field that is a configuration option; the arguments are those of `Option`."""
+    """Declares a dataclass field as a configuration option. `Option` describes the arguments."""
     metadata = {"name": name, "parse": parse, "about": about, "live": live, "own": own}
     return dataclasses.field(default=default, repr=not secret, metadata=metadata)
 
 
 @dataclass(frozen=True)
 class Remark:
-    """What the one who wrote a configuration should know, though it can be used."""
+    """A warning about a configuration value that is valid but probably unintended."""
 
-    option: str  # as it was written
+    option: str  # the name as the user wrote it
     reason: str
 
     def __str__(self) -> str:
@@ -73,7 +73,7 @@ class Remark:
 
 @dataclass(frozen=True)
 class ClusterNode:
-    """One node as `[[cluster.nodes]]` lists it. Ports are never 0 once loaded."""
+    """One entry of `[[cluster.nodes]]`. Its ports are never 0 after loading."""
 
     id: str
     host: str
@@ -86,272 +86,325 @@ class ClusterNode:
 class Cluster:
     """The `[cluster]` table; it must be the same on every node."""
 
-    id: str = option("", "id", CLUSTER_ID, "Tells clusters apart: nodes of different ids refuse each other.")
-    secret: str = option("", "secret", secret_line, "What nodes prove to each other when they connect.", secret=True)
+    id: str = option("", "id", CLUSTER_ID, "Cluster name. Nodes with different ids refuse to connect.")
+    secret: str = option(
+        "", "secret", secret_line, "Shared secret that authenticates nodes to each other.", secret=True
+    )
     shards: int = option(1, "shards", integer(1, SHARDS_MAX), "Number of shards of a new cluster.")
-    replicas: int = option(1, "replicas", integer(1, 15), "Nodes that hold each shard; 3 survive the loss of one.")
+    replicas: int = option(1, "replicas", integer(1, 15), "Replicas per shard; 3 tolerate the loss of one node.")
     nodes: tuple[ClusterNode, ...] = ()
-    shards_open: bool = dataclasses.field(default=False, compare=False)  # nobody has said how many: the data may
+    # `shards` was not set, so existing data decides.
+    shards_open: bool = dataclasses.field(default=False, compare=False)
 
 
 @dataclass(frozen=True)
 class Config:
-    """A node's configuration. From `load`, every port is the real one and `cluster.nodes` holds at least this node."""
+    """A node's configuration. After `load`, derived ports are filled in and `cluster.nodes` includes this node."""
 
-    dir: Path = option(Path("respkv-data"), "dir", directory, "Where the node keeps its data.", own=True)
-    node: str = option("n1", "node", NODE_ID, "This node's id, one of those in cluster.nodes.", own=True)
+    dir: Path = option(Path("respkv-data"), "dir", directory, "Data directory of this node.", own=True)
+    node: str = option("n1", "node", NODE_ID, "This node's id, as listed in cluster.nodes.", own=True)
     bind: str = option("127.0.0.1", "bind", addresses, "Addresses to listen on, separated by spaces.", own=True)
-    port: int = option(6379, "port", PORT, "Port of the standalone view: looks like one Redis server.", own=True)
-    cluster_port: int = option(0, "cluster-port", PORT_OR_ZERO, "Port of the cluster view; 0 is port + 1000.", own=True)
-    peer_port: int = option(0, "peer-port", PORT_OR_ZERO, "Port for the other nodes; 0 is port + 10000.", own=True)
+    port: int = option(6379, "port", PORT, "Port of the standalone view, which acts as one Redis server.", own=True)
+    cluster_port: int = option(
+        0, "cluster-port", PORT_OR_ZERO, "Port of the cluster view; 0 means port + 1000.", own=True
+    )
+    peer_port: int = option(
+        0, "peer-port", PORT_OR_ZERO, "Port for traffic between nodes; 0 means port + 10000.", own=True
+    )
 
     announce_ip: str = option(
-        "", "cluster-announce-ip", text(), "Address of the cluster view that clients are told.", live=True
+        "", "cluster-announce-ip", text(), "Address of the cluster view announced to clients.", live=True
     )
     announce_port: int = option(
-        0, "cluster-announce-port", PORT_OR_ZERO, "Port of the cluster view that clients are told.", live=True, own=True
+        0, "cluster-announce-port", PORT_OR_ZERO, "Port of the cluster view announced to clients.", live=True, own=True
     )
     announce_hostname: str = option(
-        "", "cluster-announce-hostname", hostname, "Name of this node that clients are told.", live=True
+        "", "cluster-announce-hostname", hostname, "Hostname announced to clients.", live=True
     )
     preferred_endpoint: str = option(
         "ip",
         "cluster-preferred-endpoint-type",
         choice("ip", "hostname", "unknown-endpoint"),
-        "What MOVED and CLUSTER SLOTS tell of a node.",
+        "Type of endpoint in MOVED and CLUSTER SLOTS replies.",
         live=True,
     )
 
     requirepass: str = option(
-        "", "requirepass", secret, "Password clients must give; empty is none.", live=True, secret=True
+        "", "requirepass", secret, "Password that clients must send; empty means none.", live=True, secret=True
     )
     protected_mode: bool = option(
-        True, "protected-mode", yes_no, "Without a password, only this machine may connect.", live=True
+        True, "protected-mode", yes_no, "Accept only local clients while no password is set.", live=True
     )
     unixsocket: Path | None = option(None, "unixsocket", path, "Unix socket of the standalone view.", own=True)
-    unixsocketperm: str = option("0", "unixsocketperm", permissions, "Its mode, in octal digits; 0 leaves it alone.")
-    databases: int = option(16, "databases", integer(1, 16), "Databases of the standalone view, for SELECT.")
-    cluster_databases: int = option(1, "cluster-databases", integer(1, 16), "The same for the cluster view.")
-    maxclients: int = option(10_000, "maxclients", integer(1, UINT_MAX), "Most client connections at once.", live=True)
+    unixsocketperm: str = option(
+        "0", "unixsocketperm", permissions, "Permissions of the Unix socket, in octal; 0 uses the umask."
+    )
+    databases: int = option(16, "databases", integer(1, 16), "Number of databases in the standalone view.")
+    cluster_databases: int = option(1, "cluster-databases", integer(1, 16), "Number of databases in the cluster view.")
+    maxclients: int = option(
+        10_000, "maxclients", integer(1, UINT_MAX), "Maximum number of client connections.", live=True
+    )
     timeout_s: int = option(
-        0, "timeout", integer(0, INT_MAX), "Seconds after which an idle client is closed; 0 is never.", live=True
+        0,
+        "timeout",
+        integer(0, INT_MAX),
+        "Seconds after which an idle client is disconnected; 0 disables it.",
+        live=True,
     )
     tcp_keepalive_s: int = option(
-        300, "tcp-keepalive", integer(0, INT_MAX), "Seconds between TCP keepalive probes; 0 is none.", live=True
+        300, "tcp-keepalive", integer(0, INT_MAX), "Seconds between TCP keepalive probes; 0 disables them.", live=True
     )
-    tcp_backlog: int = option(511, "tcp-backlog", integer(1, 65535), "Connections waiting to be accepted.")
+    tcp_backlog: int = option(511, "tcp-backlog", integer(1, 65535), "Length of the listen backlog.")
     proto_max_bulk_bytes: int = option(
-        512 << 20, "proto-max-bulk-len", memory(1 << 20, 1 << 31), "Longest single argument of a command.", live=True
+        512 << 20, "proto-max-bulk-len", memory(1 << 20, 1 << 31), "Maximum size of one command argument.", live=True
     )
     client_query_buffer_bytes: int = option(
         1 << 30,
         "client-query-buffer-limit",
         memory(1 << 20, LONG_MAX),
-        "Longest whole command of a client, with what it has queued in MULTI.",
+        "Maximum size of a client's command, including commands queued in MULTI.",
         live=True,
     )
     client_output_buffer: OutputLimits = option(
         OutputLimits(),
         "client-output-buffer-limit",
         output_limits_or_size,
-        "What may wait for a client that does not read, by class: hard limit, soft limit, seconds above the latter.",
+        "Limits on unread output per client class: hard limit, soft limit, and seconds above the soft limit.",
         live=True,
     )
     notify_keyspace_events: str = option(
-        "", "notify-keyspace-events", events, "Events of keys that this node's subscribers are told of.", live=True
+        "", "notify-keyspace-events", events, "Classes of keyspace events sent to this node's subscribers.", live=True
     )
     tracking_table_max_keys: int = option(
         1_000_000,
         "tracking-table-max-keys",
         integer(0, LONG_MAX),
-        "Keys that clients are known to cache; beyond that some are invalidated. 0 is no limit.",
+        "Maximum number of keys tracked for client-side caching; the excess is invalidated. 0 means no limit.",
         live=True,
     )
     maxmemory_bytes: int = option(
         0,
         "maxmemory",
         memory(0, ULONG_MAX),
-        "Memory for keys before writes are refused or keys evicted; 0 is no limit.",
+        "Memory limit for keys, above which writes are rejected or keys evicted; 0 means no limit.",
         live=True,
     )
     maxmemory_clients: Share = option(
-        Share(0), "maxmemory-clients", share, "What all clients' buffers may take; bytes, or % of maxmemory.", live=True
+        Share(0),
+        "maxmemory-clients",
+        share,
+        "Memory limit for all client buffers, in bytes or % of maxmemory.",
+        live=True,
     )
     maxmemory_policy: str = option(
-        "noeviction", "maxmemory-policy", choice(*POLICIES), "What goes when maxmemory is reached.", live=True
+        "noeviction", "maxmemory-policy", choice(*POLICIES), "Eviction policy when maxmemory is reached.", live=True
     )
     maxmemory_samples: int = option(
-        5, "maxmemory-samples", integer(1, INT_MAX), "Keys looked at for each one that is evicted.", live=True
+        5, "maxmemory-samples", integer(1, INT_MAX), "Keys sampled per eviction.", live=True
     )
     lfu_log_factor: int = option(
-        10, "lfu-log-factor", integer(0, INT_MAX), "How slowly the counter of uses of *-lfu grows.", live=True
+        10, "lfu-log-factor", integer(0, INT_MAX), "Higher values make the LFU counter grow more slowly.", live=True
     )
     lfu_decay_minutes: int = option(
-        1, "lfu-decay-time", integer(0, INT_MAX), "Minutes without use that take one off; 0 is never.", live=True
+        1,
+        "lfu-decay-time",
+        integer(0, INT_MAX),
+        "Idle minutes per decrement of the LFU counter; 0 disables decay.",
+        live=True,
     )
 
     user: tuple[str, ...] = option(
-        (), "user", lines, "Users, each as in an ACL file without the first word.", secret=True
+        (), "user", lines, "ACL users, each as a line of an ACL file without the word `user`.", secret=True
     )
-    aclfile: Path | None = option(None, "aclfile", path, "File of users, for ACL LOAD and ACL SAVE.")
+    aclfile: Path | None = option(None, "aclfile", path, "ACL file, used by ACL LOAD and ACL SAVE.")
     acl_pubsub_default: str = option(
         "resetchannels",
         "acl-pubsub-default",
         choice("allchannels", "resetchannels"),
-        "What channels a new user may use.",
+        "Default channel permissions of new users.",
         live=True,
     )
-    acllog_max_len: int = option(128, "acllog-max-len", integer(0, LONG_MAX), "Most entries of ACL LOG.", live=True)
+    acllog_max_len: int = option(
+        128, "acllog-max-len", integer(0, LONG_MAX), "Maximum number of ACL LOG entries.", live=True
+    )
     rename_command: tuple[str, ...] = option(
-        (), "rename-command", lines, 'Commands under other names; "" for the new name disables one.', secret=True
+        (), "rename-command", lines, 'Renames commands; a new name of "" disables the command.', secret=True
     )
 
     tls_port: int = option(
         0,
         "tls-port",
         PORT_OR_ZERO,
-        "Port of the standalone view over TLS; the same as port: nothing else there.",
+        "TLS port of the standalone view; if it equals port, that port is TLS-only.",
         own=True,
     )
-    tls_cluster_port: int = option(0, "tls-cluster-port", PORT_OR_ZERO, "The same for the cluster view.", own=True)
-    tls_cluster: bool = option(False, "tls-cluster", yes_no, "Whether nodes speak TLS with each other.")
-    tls_cert_file: Path | None = option(None, "tls-cert-file", path, "This node's certificate chain (PEM).", live=True)
-    tls_key_file: Path | None = option(None, "tls-key-file", path, "Its private key (PEM).", live=True)
-    tls_key_file_pass: str = option("", "tls-key-file-pass", secret, "What the key is encrypted with.", secret=True)
-    tls_ca_cert_file: Path | None = option(
-        None, "tls-ca-cert-file", path, "Who signs the certificates of clients and nodes (PEM).", live=True
+    tls_cluster_port: int = option(
+        0, "tls-cluster-port", PORT_OR_ZERO, "TLS port of the cluster view; may equal cluster-port.", own=True
     )
-    tls_ca_cert_dir: Path | None = option(None, "tls-ca-cert-dir", path, "The same as a directory.", live=True)
+    tls_cluster: bool = option(False, "tls-cluster", yes_no, "Use TLS between nodes.")
+    tls_cert_file: Path | None = option(None, "tls-cert-file", path, "This node's certificate chain (PEM).", live=True)
+    tls_key_file: Path | None = option(None, "tls-key-file", path, "This node's private key (PEM).", live=True)
+    tls_key_file_pass: str = option("", "tls-key-file-pass", secret, "Passphrase of the private key.", secret=True)
+    tls_ca_cert_file: Path | None = option(
+        None, "tls-ca-cert-file", path, "CA certificates that verify clients and other nodes (PEM).", live=True
+    )
+    tls_ca_cert_dir: Path | None = option(None, "tls-ca-cert-dir", path, "Directory of CA certificates.", live=True)
     tls_auth_clients: str = option(
-        "yes", "tls-auth-clients", choice("no", "yes", "optional"), "Whether clients show certificates.", live=True
+        "yes",
+        "tls-auth-clients",
+        choice("no", "yes", "optional"),
+        "Whether clients must present a certificate.",
+        live=True,
     )
     tls_protocols: str = option(
-        "TLSv1.2 TLSv1.3", "tls-protocols", tls_versions, "Versions of TLS, separated by spaces.", live=True
+        "TLSv1.2 TLSv1.3", "tls-protocols", tls_versions, "Allowed TLS versions, separated by spaces.", live=True
     )
-    tls_ciphers: str = option("", "tls-ciphers", text(), "Ciphers of TLS 1.2, as OpenSSL names them.", live=True)
+    tls_ciphers: str = option("", "tls-ciphers", text(), "TLS 1.2 ciphers, as an OpenSSL cipher list.", live=True)
 
     log_level: str = option(
-        "info", "log-level", choice("debug", "info", "warning", "error"), "Least level that is logged.", live=True
+        "info", "log-level", choice("debug", "info", "warning", "error"), "Minimum level that is logged.", live=True
     )
-    log_format: str = option("console", "log-format", choice("console", "json"), "Lines for people or for machines.")
-    log_file: Path | None = option(None, "log-file", path, "File to log to; empty is standard error.", own=True)
+    log_format: str = option(
+        "console", "log-format", choice("console", "json"), "Log format: human-readable or JSON lines."
+    )
+    log_file: Path | None = option(None, "log-file", path, "Log file; empty means standard error.", own=True)
 
     appendfsync: str = option(
         "always",
         "appendfsync",
         choice("everysec", "always", "no"),
-        "When writes reach the disk: before they are answered, every second, or when the system likes.",
+        "When writes are synced to disk: before they are acknowledged, every second, or when the OS decides.",
         live=True,
     )
     cluster_timeout_ms: int = option(
-        4000, "cluster-timeout-ms", integer(1, 3_600_000), "Longest a command waits for its shard.", live=True
+        4000, "cluster-timeout-ms", integer(1, 3_600_000), "Maximum time that a command waits for its shard.", live=True
     )
     read_mode: str = option(
         "lease",
         "read-mode",
         choice("lease", "readindex"),
-        "Reads trust the leader's lease or ask a majority each time.",
+        "Whether reads rely on the leader's lease or confirm leadership with a majority.",
     )
     election_timeout_ms: int = option(
         500,
         "election-timeout-ms",
         integer(50, 60_000),
-        "Silence after which a follower stands for leader (up to twice this).",
+        "Time without a heartbeat before a follower starts an election (randomized up to twice this).",
     )
-    heartbeat_ms: int = option(100, "heartbeat-ms", integer(10, 10_000), "How often a leader shows that it lives.")
+    heartbeat_ms: int = option(100, "heartbeat-ms", integer(10, 10_000), "Interval between a leader's heartbeats.")
     follow_clients: bool = option(
         True,
         "cluster-follow-clients",
         yes_no,
-        "Whether a leader moves to the node by which nearly all commands for its shard come.",
+        "Move a shard's leader to the node that receives nearly all of its commands.",
         live=True,
     )
     segment_bytes: int = option(
-        128 << 20, "segment-bytes", size(64 << 10, 2 << 30), "Length of a data file before the next is begun."
+        128 << 20, "segment-bytes", size(64 << 10, 2 << 30), "Size at which a new data file is started."
     )
     journal_segment_bytes: int = option(
-        64 << 20, "journal-segment-bytes", size(64 << 10, 2 << 30), "Length of a journal file before the next is begun."
+        64 << 20, "journal-segment-bytes", size(64 << 10, 2 << 30), "Size at which a new journal file is started."
     )
     journal_keep_bytes: int = option(
-        64 << 20, "journal-keep-bytes", size(0, 1 << 40), "Log kept, in memory and on disk, for followers that lag."
+        64 << 20,
+        "journal-keep-bytes",
+        size(0, 1 << 40),
+        "Raft log retained, in memory and on disk, for lagging followers.",
     )
     read_cache_bytes: int = option(
-        96 << 20, "read-cache-bytes", size(0, 1 << 40), "Memory for what was read or written last; 0 reads the files."
+        96 << 20, "read-cache-bytes", size(0, 1 << 40), "Cache size for recently read or written values; 0 disables it."
     )
     collection_memory: Share = option(
         Share(25, percent=True),
         "collection-memory",
         share,
-        "Memory for collections and streams in use; bytes, or % of what the node may use.",
+        "Memory for cached collections and streams, in bytes or % of the node's available memory.",
         live=True,
     )
     huge_pages: bool = option(True, "huge-pages", yes_no, "`no` turns transparent huge pages off.")
     intake: str = option("auto", "intake", choice("auto", "yes", "no"), "Accepted for compatibility; it has no effect.")
     merge_dead_ratio: float = option(
-        0.5, "merge-dead-ratio", ratio(0.05, 0.95), "Share of dead bytes at which data files are merged.", live=True
+        0.5, "merge-dead-ratio", ratio(0.05, 0.95), "Fraction of dead bytes at which data files are merged.", live=True
     )
     disk_headroom_bytes: int = option(
-        256 << 20, "disk-headroom-bytes", size(0, 1 << 50), "Free disk below which writes are refused.", live=True
+        256 << 20,
+        "disk-headroom-bytes",
+        size(0, 1 << 50),
+        "Free disk space below which writes are rejected.",
+        live=True,
     )
     pending_bytes_max: int = option(
         64 << 20,
         "pending-bytes-max",
         size(64 << 10, 1 << 40),
-        "Unanswered writes per shard before clients wait.",
+        "Bytes of in-flight writes per shard before clients must wait.",
         live=True,
     )
     slowlog_slower_than_us: int = option(
-        10_000, "slowlog-log-slower-than", integer(-1, LONG_MAX), "Microseconds for the slow log; -1 is off.", live=True
+        10_000,
+        "slowlog-log-slower-than",
+        integer(-1, LONG_MAX),
+        "Slow log threshold in microseconds; -1 disables it.",
+        live=True,
     )
     slowlog_length_max: int = option(
-        128, "slowlog-max-len", integer(0, LONG_MAX), "Entries that the slow log keeps.", live=True
+        128, "slowlog-max-len", integer(0, LONG_MAX), "Maximum number of slow log entries.", live=True
     )
     latency_monitor_threshold_ms: int = option(
-        0, "latency-monitor-threshold", integer(0, LONG_MAX), "Milliseconds for LATENCY; 0 is off.", live=True
+        0,
+        "latency-monitor-threshold",
+        integer(0, LONG_MAX),
+        "LATENCY monitor threshold in milliseconds; 0 disables it.",
+        live=True,
     )
     latency_tracking: bool = option(
-        True, "latency-tracking", yes_no, "Whether to keep how long commands took, by command.", live=True
+        True, "latency-tracking", yes_no, "Record a latency histogram for each command.", live=True
     )
     latency_percentiles: tuple[float, ...] = option(
         (50.0, 99.0, 99.9),
         "latency-tracking-info-percentiles",
         percentiles,
-        "What INFO latencystats shows.",
+        "Percentiles shown by INFO latencystats.",
         live=True,
     )
     enable_debug_command: str = option(
-        "no", "enable-debug-command", choice("no", "yes", "local"), "Who may use DEBUG; local is from this machine."
+        "no",
+        "enable-debug-command",
+        choice("no", "yes", "local"),
+        "Who may use DEBUG; local allows only local clients.",
     )
     enable_scripts: bool = option(
-        True, "enable-scripts", yes_no, "Whether there are EVAL, SCRIPT, FUNCTION and the like.", own=True
+        True, "enable-scripts", yes_no, "Enable EVAL, SCRIPT, FUNCTION and related commands.", own=True
     )
     busy_reply_threshold_ms: int = option(
         5000,
         "busy-reply-threshold",
         integer(0, LONG_MAX),
-        "Milliseconds that writes wait for a script; 0 is no end.",
+        "Milliseconds that writes wait for a script before BUSY; 0 means no limit.",
         live=True,
     )
-    metrics_port: int = option(0, "metrics-port", PORT_OR_ZERO, "Port of the Prometheus endpoint; 0 is off.", own=True)
+    metrics_port: int = option(
+        0, "metrics-port", PORT_OR_ZERO, "Port of the Prometheus endpoint; 0 disables it.", own=True
+    )
 
     cluster: Cluster = Cluster()
-    file: Path | None = dataclasses.field(default=None, compare=False)  # that it was read from
-    remarks: tuple[Remark, ...] = dataclasses.field(default=(), compare=False)  # to be logged once that is possible
+    file: Path | None = dataclasses.field(default=None, compare=False)  # the file that was loaded
+    remarks: tuple[Remark, ...] = dataclasses.field(default=(), compare=False)  # logged once logging is set up
 
     @property
     def bind_addresses(self) -> tuple[str, ...]:
-        """As `bind` has them, `0.0.0.0` and `::` for all: one with a `-` in front may be missing on this machine."""
+        """The addresses in `bind`, with wildcards expanded. An address with the prefix `-` may be unavailable."""
         return tuple(_WILDCARDS.get(word, word) for word in self.bind.split())
 
     @property
     def self_node(self) -> ClusterNode:
-        """This node as the others see it. Only of a loaded configuration."""
+        """This node's entry in `cluster.nodes`. It exists only in a loaded configuration."""
         return next(node for node in self.cluster.nodes if node.id == self.node)
 
 
 @dataclass(frozen=True)
 class Option:
-    """One key: its name in TOML, its field in `Config` (or `Cluster`), and what may be done with it."""
+    """Describes one option: its TOML name, its field in `Config` or `Cluster`, its parser and its properties."""
 
     name: str  # as in TOML: "cluster-port", "cluster.shards"
     field: str
@@ -359,7 +412,7 @@ class Option:
     about: str
     default: Any
     live: bool  # CONFIG SET may change it
-    secret: bool  # not to be shown
+    secret: bool  # the value must not be shown
     own: bool  # nodes on one machine cannot share a value
 
     @property
@@ -373,7 +426,7 @@ class Option:
 
 @cache
 def options() -> Mapping[str, Option]:
-    """Every key by its TOML name, in the order of the dataclasses; those of the `[cluster]` table as `cluster.id`..."""
+    """Returns every option by TOML name, in declaration order. Keys of `[cluster]` are named like `cluster.id`."""
     found = {}
     for cls, prefix in ((Config, ""), (Cluster, "cluster.")):
         for field in dataclasses.fields(cls):

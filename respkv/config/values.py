@@ -1,10 +1,10 @@
-"""What the value of an option may be: parsers that turn a TOML value or a text into the typed value, or refuse it.
+"""Parsers that convert the value of an option to its type, or reject it.
 
-A text comes from a flag, the environment or CONFIG SET; a TOML value is a str, int, float or bool. A parser raises
-ValueError with the reason alone; who calls it knows the option's name. Where Redis has such a value, a text is read as
-strictly, or as loosely, as there, and the reason is in Redis's words.
+The input is text from a flag, the environment or CONFIG SET, or a TOML str, int, float or bool. A parser raises
+ValueError with only the reason; the caller adds the option's name. For value types that Redis has, a parser accepts the
+same input as Redis and uses its error text.
 
-Sizes take Redis's units: 1k is 1000 bytes, 1kb is 1024, likewise m, mb, g, gb.
+Sizes use Redis's units: 1k is 1000 bytes and 1kb is 1024, and likewise for m, mb, g and gb.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def integer(low: int, high: int) -> Parser:
 
 
 def size(low: int, high: int) -> Parser:
-    """Bytes, as an integer or with a unit."""
+    """Returns a parser for a size in bytes, given as an integer or with a unit."""
 
     def parse(value: object) -> int:
         if isinstance(value, str) and (match := _SIZE.fullmatch(value.lower())) and match[2] in _UNITS:
@@ -57,7 +57,7 @@ def size(low: int, high: int) -> Parser:
 
 
 def memory(low: int, high: int) -> Parser:
-    """A size as Redis reads it: no digits are 0."""
+    """Returns a size parser that, like Redis, reads a value without digits as 0."""
     parse = size(low, high)
     return lambda value: parse(f"0{value}" if isinstance(value, str) else value)
 
@@ -83,7 +83,7 @@ def ratio(low: float, high: float) -> Parser:
 
 @dataclass(frozen=True)
 class Choice:
-    """A parser: one of `words`, in whatever case."""
+    """A parser that accepts one of `words`, ignoring case."""
 
     words: tuple[str, ...]
 
@@ -99,7 +99,7 @@ def choice(*words: str) -> Choice:
 
 
 def yes_no(value: object) -> bool:
-    """`yes` or `no`, as Redis has it, or a TOML boolean."""
+    """Parses `yes`, `no` or a TOML boolean."""
     if isinstance(value, bool):
         return value
     word = value.lower() if isinstance(value, str) else ""
@@ -109,7 +109,7 @@ def yes_no(value: object) -> bool:
 
 
 def percentiles(value: object) -> tuple[float, ...]:
-    """Numbers from 0 to 100, each behind a single space, or a TOML array of them."""
+    """Parses numbers from 0 to 100, separated by single spaces or given as a TOML array."""
     words = split(value) if isinstance(value, str) else value if isinstance(value, list | tuple) else [value]
     try:
         found = tuple(map(_number, words))
@@ -130,33 +130,33 @@ def _number(word: Any) -> float:
 
 
 def split(value: str) -> list[str]:
-    """The words of a parameter that takes several: Redis parts them at each single space."""
+    """Splits a multi-word value at every single space, as Redis does."""
     return value.split(" ") if value else []
 
 
-def whole(word: str) -> int:
-    """All of a word as C's strtoll reads it: with a plus or zeros in front, too; no digits are 0. Raises ValueError."""
+def parse_strtoll(word: str) -> int:
+    """Parses a whole word like C's strtoll: it allows a plus sign and leading zeros, and "" is 0. Raises ValueError."""
     if not re.fullmatch(r"[ \t\n\v\f\r]*[+-]?[0-9]+|", word):
         raise ValueError(word)
     return int(word or 0)
 
 
 def secret(value: object) -> str:
-    """A password: any bytes. The error does not show the value."""
+    """Parses a password, which may contain any bytes. The error does not show the value."""
     if not isinstance(value, str):
         raise ValueError("must be a string: put it in quotes")
     return value
 
 
 def secret_line(value: object) -> str:
-    """A secret that fits on one line. The error does not show the value."""
+    """Parses a secret that must fit on one line. The error does not show the value."""
     found = secret(value)
     if "\0" in found or "\n" in found:
         raise ValueError("must not contain a line break or a NUL character")
     return found
 
 
-def text(pattern: re.Pattern[str] | None = None, what: str = "a text", *, empty: bool = True) -> Parser:
+def text(pattern: re.Pattern[str] | None = None, what: str = "a string", *, empty: bool = True) -> Parser:
     def parse(value: object) -> str:
         if not isinstance(value, str) or "\0" in value or "\n" in value:
             raise ValueError(f"must be {what}, not {shown(value)}")
@@ -168,17 +168,17 @@ def text(pattern: re.Pattern[str] | None = None, what: str = "a text", *, empty:
 
 
 def lines(value: object) -> tuple[str, ...]:
-    """Several texts: a list in TOML, one a line elsewhere. They may hold passwords, so the error shows none."""
+    """Parses a TOML list of strings, or text with one item per line. The error omits them, as they may be secret."""
     found = value.splitlines() if isinstance(value, str) else value
     if not isinstance(found, list) or not all(isinstance(line, str) and "\0" not in line for line in found):
-        raise ValueError("must be a list of texts, each in quotes")
+        raise ValueError("must be a list of quoted strings")
     return tuple(stripped for line in found if (stripped := line.strip()))
 
 
 def permissions(value: object) -> str:
-    """The mode of a file, in octal digits."""
-    if type(value) is int and 0o600 <= value <= 0o777:  # TOML's 0o700 comes as 448
-        raise ValueError(f'must be octal digits without 0o in front, such as "{value:o}"')
+    """Parses a file mode in octal digits."""
+    if type(value) is int and 0o600 <= value <= 0o777:  # TOML parses 0o700 as 448
+        raise ValueError(f'must be octal digits without the 0o prefix, such as "{value:o}"')
     if isinstance(value, bool) or not re.fullmatch(r"0?[0-7]{1,3}", str(value)):
         raise ValueError(f"must be octal digits such as 700, not {shown(value)}")
     return str(value)
@@ -191,7 +191,7 @@ def path(value: object) -> Path | None:
 
 
 def tls_versions(value: object) -> str:
-    """Versions of TLS that follow one another, separated by spaces."""
+    """Parses TLS versions separated by spaces."""
     words = value.split() if isinstance(value, str) else []
     if not words or not {word.lower() for word in words} <= {"tlsv1.2", "tlsv1.3"}:
         raise ValueError(f"must be TLSv1.2, TLSv1.3 or both, not {shown(value)}")
@@ -206,9 +206,9 @@ def directory(value: object) -> Path:
 
 
 def addresses(value: object) -> str:
-    """One or more IP addresses or host names, separated by spaces, as Redis's `bind` has them.
+    """Parses IP addresses or host names separated by spaces, like Redis's `bind`.
 
-    `*` is every IPv4 address, `::*` every IPv6 one; one with a `-` in front need not be there.
+    `*` means every IPv4 address and `::*` every IPv6 address. An address with the prefix `-` may be unavailable.
     """
     words = value.split() if isinstance(value, str) else []
     if not words or not all(_ADDRESS.fullmatch(word) for word in words):
@@ -217,13 +217,13 @@ def addresses(value: object) -> str:
 
 
 def shown(value: object) -> str:
-    """A value as error messages show it: short, on one line."""
+    """Formats a value for an error message: on one line, and at most 60 characters long."""
     shown = repr(value)
     return shown if len(shown) <= 60 else shown[:57] + "..."
 
 
 class Share(NamedTuple):
-    """Bytes, or a percentage of something; 0 is no limit."""
+    """A limit in bytes or as a percentage of some total; 0 means no limit."""
 
     amount: int
     percent: bool = False
@@ -236,7 +236,7 @@ class Share(NamedTuple):
 
 
 def share(value: object) -> Share:
-    """A size, or `5%`."""
+    """Parses a size or a percentage such as `5%`."""
     digits = value[:-1] if isinstance(value, str) and value.endswith("%") else ""
     try:
         found = Share(int(digits), digits != "0") if _DIGITS.fullmatch(digits) else Share(memory(0, ULONG_MAX)(value))
@@ -248,7 +248,7 @@ def share(value: object) -> Share:
 
 
 def hostname(value: object) -> str:
-    """A name that clients are told; may be empty."""
+    """Parses the hostname that is announced to clients; it may be empty."""
     if isinstance(value, str) and len(value) > 255:
         raise ValueError("Hostnames must be less than 256 characters")
     if not isinstance(value, str) or not re.fullmatch(r"[A-Za-z0-9.-]*", value):
@@ -258,6 +258,6 @@ def hostname(value: object) -> str:
 
 PORT: Final = integer(1, 65535)
 PORT_OR_ZERO: Final = integer(0, 65535)
-NODE_ID: Final = text(_NAME, "a name of letters, digits, '_', '.' and '-', at most 64", empty=False)
-CLUSTER_ID: Final = text(_NAME, "a name of letters, digits, '_', '.' and '-', at most 64")
+NODE_ID: Final = text(_NAME, "a name of at most 64 letters, digits, '_', '.' and '-'", empty=False)
+CLUSTER_ID: Final = text(_NAME, "a name of at most 64 letters, digits, '_', '.' and '-'")
 HOST: Final = text(_HOST, "a host name or address", empty=False)

@@ -1,4 +1,4 @@
-"""Small files that check themselves: eight hexadecimal digits of CRC-32, a space, and JSON."""
+"""Small checksummed files: a CRC-32 as eight hexadecimal digits, a space, and JSON."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ T = TypeVar("T")
 
 
 def read(path: Path, content_type: type[T]) -> T | None:
-    """None if there is none, or if it does not check."""
+    """Returns the file's content, or None if the file is missing or corrupt. Corruption is logged."""
     try:
         crc, _, content = path.read_bytes().partition(b" ")
     except FileNotFoundError:
         return None
     try:
         if int(crc, 16) != crc32(content):
-            raise ValueError("it does not check")
+            raise ValueError("checksum mismatch")
         return msgspec.json.decode(content, type=content_type)
     except ValueError as error:
         log.warning("file_not_usable", file=str(path), reason=str(error))
@@ -32,6 +32,6 @@ def read(path: Path, content_type: type[T]) -> T | None:
 
 
 def write(path: Path, content: Any, disk: Disk, mode: int = 0o600) -> None:
-    """Durable when it returns. Raises OSError."""
+    """Replaces the file atomically and durably. Raises OSError."""
     data = msgspec.json.encode(content)
     replace_file(path, b"%08x %s" % (crc32(data), data), mode=mode, disk=disk)

@@ -1,8 +1,8 @@
-"""CRC-32 (the polynomial of zlib and IEEE 802.3), as fast as this machine can: every byte that respkv stores, reads or
-sends between nodes passes through it, most of them more than once.
+"""The fastest available CRC-32 (the polynomial of zlib and IEEE 802.3).
 
-`isal` uses the processor's carry-less multiplication (measured on x86-64: 57 ns against zlib's 181 ns for 105 bytes, a
-thirteenth for 100 kB); where it cannot be installed, zlib gives the same values.
+Every byte that respkv stores, reads or replicates is checksummed, usually more than once. `isal` uses carry-less
+multiplication (on x86-64: 57 ns against zlib's 181 ns for 105 bytes, and 13 times as fast for 100 kB). Where it is not
+installed, zlib computes the same values.
 """
 
 from __future__ import annotations

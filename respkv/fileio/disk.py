@@ -1,13 +1,13 @@
-"""The disk as the two logs see it: the few system calls they make, in one replaceable place.
+"""The system calls of the journal and the storage engine, behind one replaceable interface.
 
-Every call that changes what is on the disk goes through a `Disk`, so that a test can make it fail, cut it short or
-forget what was never synced. Errors are the operating system's `OSError`, with the name of the file. Of reading only
-`read` is here, which the records of the data files come by; elsewhere ordinary file calls are used.
+Every call that modifies the disk goes through a `Disk`, so that tests can inject errors, partial writes and the loss of
+unsynced data. Errors are `OSError`s that name the file. The only read here is `read`, which fetches records from data
+files; other reads use ordinary file calls.
 
-The umask says who may read the data, and whether a group may write them. Nobody else ever may: new files have the mode
-0644 at the most, new directories 0775.
+The umask decides who may read the data and whether the group may write it. Other users never may write: new files have
+at most mode 0644, and new directories 0775.
 
-`replace_file` is made of these calls: it writes every small file that must be there after a power loss, whole.
+`replace_file` builds on these calls to write small files atomically and durably.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ _Call = TypeVar("_Call", bound=Callable[..., None])
 
 
 def is_no_room(error: BaseException) -> bool:
-    """Whether the disk, or what may be used of it, is full: a write that failed so says nothing else against it."""
+    """Whether `error` means that the disk or the quota is full, which does not indicate a faulty disk."""
     return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
 @contextmanager
 def naming(path: str | os.PathLike[str]) -> Iterator[None]:
-    """An OSError in here that names no file says that it is about `path`."""
+    """Sets `path` as the file name of any OSError from the block that has none."""
     try:
         yield
     except OSError as error:
@@ -46,7 +46,7 @@ def naming(path: str | os.PathLike[str]) -> Iterator[None]:
 
 
 def _names_file(call: _Call) -> _Call:
-    """Has the errors of `call`, whose first argument is a descriptor, say which file they are about."""
+    """Decorates a `Disk` method whose first argument is a descriptor, so that its errors name the file."""
 
     @functools.wraps(call)
     def named(self: Disk, fd: int, *args: Any) -> None:
@@ -54,9 +54,9 @@ def _names_file(call: _Call) -> _Call:
             call(self, fd, *args)
         except OSError as error:
             error.filename = platform.path_of(fd) or error.filename
-            most = resource.getrlimit(resource.RLIMIT_FSIZE)[0]
-            if error.errno == errno.EFBIG and most != resource.RLIM_INFINITY:
-                error.strerror = f"{os.strerror(errno.EFBIG)} (ulimit -f allows {most} bytes)"
+            limit_bytes = resource.getrlimit(resource.RLIMIT_FSIZE)[0]
+            if error.errno == errno.EFBIG and limit_bytes != resource.RLIM_INFINITY:
+                error.strerror = f"{os.strerror(errno.EFBIG)} (ulimit -f allows {limit_bytes} bytes)"
             raise
 
     return cast("_Call", named)
@@ -66,8 +66,7 @@ class Disk:
     """The real disk. Stateless; one instance may serve any number of files and threads."""
 
     def create(self, path: Path, size_bytes: int = 0, mode: int = 0o644) -> int:
-        """Creates `path` (which must not exist) for reading and writing, `size_bytes` long, and returns its
-        descriptor."""
+        """Creates `path`, which must not exist, with a size of `size_bytes`. Returns a read-write descriptor."""
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
         if size_bytes:
             try:
@@ -79,11 +78,11 @@ class Disk:
         return fd
 
     def free_bytes(self, directory: Path) -> int:
-        """How much may still be written below `directory`."""
+        """Returns the free space of the file system that holds `directory`."""
         return shutil.disk_usage(directory).free
 
     read = staticmethod(os.pread)
-    """`read(fd, size_bytes, offset)`: no more than the file has; may bring less than is there."""
+    """`read(fd, size_bytes, offset)` reads up to `size_bytes`; it may return fewer bytes than are available."""
 
     def open(self, path: Path) -> int:
         """Opens an existing file for reading and writing."""
@@ -95,8 +94,11 @@ class Disk:
         platform.allocate(fd, size_bytes)
 
     def clear(self, fd: int, start: int, end: int) -> None:
-        """Writes zeros from `start` to `end`. The first write to a block that is only reserved marks it as used, which
-        the sync behind it has to wait for."""
+        """Writes zeros from `start` to `end`.
+
+        This speeds up later syncs: the first write to a merely reserved block changes metadata, which a sync must wait
+        for.
+        """
         for at in range(start, end, len(_ZEROS)):
             self.write(fd, _ZEROS[: end - at], at)
 
@@ -117,7 +119,7 @@ class Disk:
         platform.sync_data(fd)
 
     def sync_dir(self, path: Path) -> None:
-        """Makes the names in the directory `path` durable."""
+        """Makes the entries of the directory `path` durable."""
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             platform.sync_all(fd)
@@ -139,7 +141,7 @@ class Disk:
 
 
 def make_directory(path: Path, disk: Disk | None = None) -> None:
-    """Creates `path` and what is missing above it, and makes their names durable. Raises OSError."""
+    """Durably creates `path` and any missing parent directories. Raises OSError."""
     if path.is_dir():
         return
     if not path.parent.exists():
@@ -149,20 +151,21 @@ def make_directory(path: Path, disk: Disk | None = None) -> None:
 
 
 def replace_file(path: Path, data: bytes, *, mode: int = 0o600, disk: Disk | None = None) -> None:
-    """Makes `data` the content of `path`, and durable. A crash leaves the old file or the new one, whole.
+    """Atomically and durably replaces the content of `path`. A crash leaves either the old file or the new one.
 
-    A file that is there keeps its mode and, as far as this process may give it away, its owner; a new one gets `mode`.
-    Where `path` is a symbolic link, the file that it leads to is replaced. Raises OSError: EBUSY for a file that is a
-    mount of its own, as containers have them. To write that in place could leave half a file, so it stays as it is.
+    An existing file keeps its mode and, as far as this process is permitted, its owner; a new file gets `mode`. If
+    `path` is a symbolic link, its target is replaced. Raises OSError, with EBUSY for a file that is itself a mount
+    point, as is common in containers. Such a file is left unchanged, because writing it in place could leave it
+    incomplete.
     """
     disk = disk or Disk()
     path = path.resolve() if path.is_symlink() else path
     temporary = path.with_name(f"{path.name}.{os.getpid()}.tmp")
-    temporary.unlink(missing_ok=True)  # left by a process that had this number
+    temporary.unlink(missing_ok=True)  # left by an earlier process with the same pid
     try:
         fd = disk.create(temporary, mode=0o600)
         try:
-            _give_access(fd, path, mode)
+            _set_permissions(fd, path, mode)
             disk.write(fd, data, 0)
             disk.sync(fd)
         finally:
@@ -171,14 +174,14 @@ def replace_file(path: Path, data: bytes, *, mode: int = 0o600, disk: Disk | Non
     except OSError as error:
         temporary.unlink(missing_ok=True)
         if error.errno == errno.EBUSY:
-            reason = f"{error.strerror} (a file that is mounted by itself cannot be replaced: mount its directory)"
+            reason = f"{error.strerror} (a bind-mounted file cannot be replaced: mount its directory)"
             raise OSError(errno.EBUSY, reason, str(path)) from None
         raise
     disk.sync_dir(path.parent)
 
 
-def _give_access(fd: int, path: Path, mode: int) -> None:
-    """Gives the file `fd` the mode and owner of `path`, or `mode` if that is not there."""
+def _set_permissions(fd: int, path: Path, mode: int) -> None:
+    """Gives the file `fd` the mode and owner of `path`, or `mode` if `path` does not exist."""
     try:
         old = path.stat()
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""What an offline check of a log finds: the same words for the journal and for the data files."""
+"""The result type of offline checks, shared by the journal and the data files."""
 
 from __future__ import annotations
 
@@ -9,11 +9,14 @@ HARMLESS = frozenset(("torn", "hint", "leftover"))
 
 
 class Finding(NamedTuple):
-    """Something that is not as it should be, and where.
+    """A problem that an offline check found, and its location.
 
-    `kind` is `damage` (bytes that were safely on the disk are lost or wrong), `torn` (a write that was under way when
-    the process ended; the next start cuts it), `hint` (not usable; made again) or `leftover` (removed at the next
-    start). Only damage is a loss.
+    `kind` is one of the following; only `damage` means data loss.
+
+    - `damage`: corruption; bytes that were durable are missing or wrong.
+    - `torn`: a write was in progress when the process ended; the next start truncates it.
+    - `hint`: a hint file is unusable and will be rebuilt.
+    - `leftover`: a file that the next start removes.
     """
 
     file: Path

@@ -1,7 +1,7 @@
-"""An open file read as a buffer, by ordinary reads.
+"""A buffer-like view of an open file that uses ordinary reads.
 
-Not by `mmap`: where the disk cannot be read, or the file has become shorter, a map ends the process with SIGBUS. Here
-both are damage, to be refused or repaired like wrong bytes.
+It avoids `mmap`, with which an I/O error or a truncated file kills the process with SIGBUS. Here both are reported as
+corruption, and are rejected or repaired like any other.
 """
 
 from __future__ import annotations
@@ -13,16 +13,15 @@ from pathlib import Path
 AHEAD_BYTES = 256 << 10
 
 Read = Callable[[int, int, int], bytes]
-"""`os.pread`: descriptor, number of bytes, offset."""
+"""The signature of `os.pread`: descriptor, number of bytes, offset."""
 
 
 class Contents:
-    """The first `size` bytes of the file `path`, open as `fd`: `contents[start:end]`, `len`, `find`.
+    """A view of the first `size` bytes of the file `path`, open as `fd`. It supports slicing, `len` and `find`.
 
-    Reads `ahead_bytes` at a time, for whoever goes through the file in order; with 0 no more than is asked for. What
-    was read ahead is not read again: make a new one once the file may have changed. For one thread at a time.
-
-    Raises `damaged(path, offset, reason)` for bytes that cannot be had.
+    It reads ahead by `ahead_bytes` for sequential scans; 0 disables that. Buffered bytes are not read again, so create
+    a new view if the file may have changed. It is not thread-safe. Raises `damaged(path, offset, reason)` for bytes
+    that cannot be read.
     """
 
     __slots__ = ("_ahead", "_ahead_at", "_ahead_bytes", "_damaged", "_fd", "_path", "_read", "_size")
@@ -50,7 +49,7 @@ class Contents:
         return self._size
 
     def __getitem__(self, part: slice) -> bytes:
-        """The bytes from `part.start` to `part.stop`, both given, as far as the file goes."""
+        """Returns a slice, truncated at the end of the file. Both bounds must be given."""
         start, stop = part.start, min(part.stop, self._size)
         at = start - self._ahead_at
         if at < 0 or stop - self._ahead_at > len(self._ahead):
@@ -61,7 +60,7 @@ class Contents:
         return self._ahead[at : at + stop - start]
 
     def _fetch(self, start: int, stop: int) -> bytes:
-        """Bytes from the file itself; a read may bring fewer than it was asked for, of 2 GiB for instance."""
+        """Reads from the file, repeating short reads (one read returns at most about 2 GiB)."""
         data = b""
         while start + len(data) < stop:
             try:
@@ -69,12 +68,12 @@ class Contents:
             except OSError as error:
                 raise self._damaged(self._path, start, f"it cannot be read: {error.strerror}") from error
             if not piece:
-                raise self._damaged(self._path, start + len(data), f"it ends here, not at {self._size}")
+                raise self._damaged(self._path, start + len(data), f"the file ends here instead of at {self._size}")
             data = data + piece if data else piece
         return data
 
     def find(self, pattern: bytes, start: int, stop: int | None = None) -> int:
-        """The first place of `pattern` that lies within `start..stop`; -1 if there is none."""
+        """Returns the offset of the first `pattern` that lies within `start..stop`, or -1."""
         stop = self._size if stop is None else min(stop, self._size)
         while start + len(pattern) <= stop:
             end = min(start + AHEAD_BYTES, stop)

@@ -1,4 +1,4 @@
-"""Text files in the encodings in which editors save them."""
+"""Converts text files from the encodings that editors commonly use."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ _MARKS: Final = {
 
 
 def without_mark(data: bytes) -> bytes:
-    """`data` in UTF-8 if a byte-order mark says what it is in, and without the mark; else as it is.
+    """Converts UTF-16 to UTF-8 and removes a byte-order mark. Other data is returned unchanged.
 
-    UTF-16 is known without a mark, too: one of its first two bytes is 0, where the text begins with a letter or a `#`.
+    UTF-16 without a mark is recognized by a zero in the first two bytes, as in any text that starts with ASCII.
     """
     mark = next((mark for mark in _MARKS if data.startswith(mark)), b"")
     encoding = _MARKS.get(mark, "utf-8")

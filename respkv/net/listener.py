@@ -1,9 +1,9 @@
-"""Listening sockets that take many connections per loop turn.
+"""Listeners that accept several connections per event loop iteration.
 
-libuv (since 1.45) accepts one connection of a listening socket per turn. Under load a turn takes a millisecond or more,
-so that the fiftieth of fifty clients that come at once would wait for fifty turns before its first command is read, and
-a node of the cluster would wait behind any stranger who floods its port. Here several handles of the loop share each
-socket: a turn accepts up to `ACCEPTS_PER_TURN`, and what it does for a single connection stays a few microseconds.
+Since version 1.45, libuv accepts one connection per listener and iteration. Under load an iteration takes a millisecond
+or more, so the last of fifty simultaneous clients would wait fifty iterations for its first read, and a peer node would
+queue behind anyone who floods its port. This module registers several loop handles for each socket, so that an
+iteration accepts up to `ACCEPTS_PER_TURN` connections. A single connection still costs only a few microseconds.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from respkv.system import platform
 
 ACCEPTS_PER_TURN = 16
 HANDSHAKE_S = 10.0  # for TLS
-PATIENCE_S = 3.0
+BIND_TIMEOUT_S = 3.0
 RETRY_S = 0.1
 
 Opened = TypeVar("Opened")
@@ -41,9 +41,10 @@ async def listen(
     *,
     option: str = "port",
 ) -> list[asyncio.Server]:
-    """Listens on all that `addresses` resolve to, with TLS if there is a `context`; close every server of the list.
+    """Listens on every address that `addresses` resolve to, with TLS if `context` is given.
 
-    Raises ConfigError, which names `option` if it is the port that cannot be had, else `bind`.
+    The caller must close all returned servers. Raises ConfigError, which names `option` if the port is in use and
+    `bind` otherwise.
     """
     handshake_s = HANDSHAKE_S if context is not None else None
 
@@ -53,8 +54,8 @@ async def listen(
         )
 
     found = await open_each(addresses, port, option, open_at)
-    if not any(server.sockets for server in found):  # what the system has no protocol for is left out
-        raise _nowhere(addresses)
+    if not any(server.sockets for server in found):  # addresses of an unsupported family are skipped
+        raise _no_address_error(addresses)
     return [*found, *await _share(loop, factory, found, ACCEPTS_PER_TURN - 1, backlog, context)]
 
 
@@ -66,38 +67,38 @@ async def open_each(
     *,
     first: bool = False,
 ) -> list[Opened]:
-    """What `open_at` returns for each of `addresses`, or for the `first` that is there alone.
+    """Calls `open_at` for each address and returns the results. With `first`, it stops at the first success.
 
-    One with a `-` in front may be missing. Raises ConfigError, also if none is there.
+    An address with the prefix `-` is skipped if it is unavailable. Raises ConfigError, also if no address is available.
     """
     found = []
     for address in addresses:
         host = address.removeprefix("-")
         try:
-            found.append(await _patiently(port, functools.partial(open_at, host)))
+            found.append(await _bind_with_retry(port, functools.partial(open_at, host)))
         except OSError as error:
             if host == address or error.errno != errno.EADDRNOTAVAIL:
                 raise _cannot_bind(option, host, port, error) from None
         if found and first:
             break
     if not found:
-        raise _nowhere(addresses)
+        raise _no_address_error(addresses)
     return found
 
 
-async def _patiently(port: int, open_it: Callable[[], Awaitable[Opened]]) -> Opened:
-    """Tries again for a moment while the port belongs to an outgoing connection: the system may give it to any."""
-    end = time.monotonic() + PATIENCE_S
+async def _bind_with_retry(port: int, bind: Callable[[], Awaitable[Opened]]) -> Opened:
+    """Calls `bind`, retrying briefly while an outgoing connection holds the port as its ephemeral port."""
+    end = time.monotonic() + BIND_TIMEOUT_S
     while True:
         try:
-            return await open_it()
+            return await bind()
         except OSError as error:
             if error.errno != errno.EADDRINUSE or time.monotonic() > end or platform.has_listener(port):
                 raise
         await asyncio.sleep(RETRY_S)
 
 
-def _nowhere(addresses: Sequence[str]) -> ConfigError:
+def _no_address_error(addresses: Sequence[str]) -> ConfigError:
     return ConfigError("bind", f"{' '.join(addresses)}: no such address on this machine")
 
 
@@ -105,18 +106,15 @@ def _cannot_bind(option: str, address: str, port: int, error: OSError) -> Config
     if error.errno != errno.EADDRINUSE:
         return cannot_listen("bind", f"{address}, port {port}", error)
     if platform.has_listener(port):
-        what_to_do = "stop what listens there, or choose another port"
+        remedy = "stop the process that listens there, or choose another port"
     else:
-        what_to_do = "an outgoing connection has it; choose a port outside net.ipv4.ip_local_port_range"
+        remedy = "an outgoing connection uses it; choose a port outside net.ipv4.ip_local_port_range"
     taken = cannot_listen(option, f"{port} at {address}", error)
-    return ConfigError(option, f"{taken.reason}: {what_to_do}")
+    return ConfigError(option, f"{taken.reason}: {remedy}")
 
 
 async def connect(loop: asyncio.AbstractEventLoop, host: str, port: int) -> socket.socket:
-    """A connected socket that keeps nobody from listening on the port that the system has given to it.
-
-    For a connection that lasts. Raises OSError.
-    """
+    """Opens a long-lived connection whose ephemeral port remains available to listeners. Raises OSError."""
     refused = OSError(errno.EADDRNOTAVAIL, f"{host}: no address")
     for family, kind, protocol, _, address in await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM):
         with contextlib.ExitStack() as stack:
@@ -140,7 +138,10 @@ async def relisten(
     backlog: int,
     context: ssl.SSLContext,
 ) -> list[asyncio.Server]:
-    """Goes on listening where `servers` did, with another `context`. Connections are neither refused nor closed."""
+    """Replaces `servers` with listeners on the same sockets that use a new TLS `context`.
+
+    No connection is refused or closed.
+    """
     renewed = await _share(loop, factory, servers, ACCEPTS_PER_TURN, backlog, context)
     for server in servers:
         server.close()
@@ -155,7 +156,7 @@ async def _share(
     backlog: int,
     context: ssl.SSLContext | None,
 ) -> list[asyncio.Server]:
-    """`count` more handles for each socket of `servers`."""
+    """Creates `count` additional loop handles for each socket of `servers`."""
     handshake_s = HANDSHAKE_S if context is not None else None
     found = []
     for own in {sock.getsockname(): sock for server in servers for sock in server.sockets}.values():
@@ -176,10 +177,12 @@ async def listen_unix(
     mode: int,
     backlog: int,
 ) -> asyncio.Server:
-    """Listens on a Unix socket at `path`, in the place of what a process that is gone has left there; `mode` are its
-    permissions, 0 leaves them to the umask. Raises ConfigError."""
+    """Listens on a Unix socket at `path`, replacing a stale socket file. Raises ConfigError.
+
+    `mode` sets the permissions; 0 leaves them to the umask.
+    """
     try:
-        _remove_leftover(path)
+        _remove_stale_socket(path)
         server = await loop.create_unix_server(factory, path, backlog=backlog)
         _set_mode(path, mode)
     except OSError as error:
@@ -187,15 +190,15 @@ async def listen_unix(
     return server
 
 
-def cannot_listen(option: str, place: str, error: OSError) -> ConfigError:
-    """What to raise in the place of `error`, whose own text says neither what was asked for nor by which option."""
+def cannot_listen(option: str, endpoint: str, error: OSError) -> ConfigError:
+    """Converts a bind error to a ConfigError that names the option and the endpoint."""
     number = error.errno or 0
-    reason = os.strerror(number) if number > 0 else error.strerror or str(error)  # those below 0 are the resolver's
-    return ConfigError(option, f"{place}: {reason}")
+    reason = os.strerror(number) if number > 0 else error.strerror or str(error)  # resolver errors are negative
+    return ConfigError(option, f"{endpoint}: {reason}")
 
 
-def _remove_leftover(path: Path) -> None:
-    """Only a socket is removed: whatever else is there was not ours."""
+def _remove_stale_socket(path: Path) -> None:
+    """Removes `path` only if it is a socket, since any other file is not ours."""
     if path.is_socket():
         path.unlink()
 

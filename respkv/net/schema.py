@@ -1,12 +1,12 @@
-"""The shapes of messages: what one of another node must look like before any state sees it.
+"""Validates the schema of peer messages before they can change any state.
 
-A peer that knows the cluster's secret is trusted not to lie, but not to be free of faults: a message with the wrong
-fields would otherwise surface as an exception in the middle of a state change, which is fatal, and one faulty node
-would stop all the others. Each part of respkv that takes messages declares the shape of each kind (a `Shape`) and
-calls `require` first. `BadMessage` ends the link that the message came over, with one log line, and nothing else.
+A peer that knows the cluster secret is trusted to be honest, but it may have bugs. A malformed message would otherwise
+raise an exception in the middle of a state change, which is fatal, so one faulty node could stop all the others. Each
+component that receives messages therefore declares a `Shape` per message kind and calls `require` first. `BadMessage`
+only closes the link that delivered the message and logs one line.
 
-Shapes say types, counts and ranges. They cost about a microsecond for a message, of which there are a few in a loop
-turn, and less than 0.1 us for an entry in it. That a message is *true* is not checked here.
+A shape specifies types, lengths and ranges; it does not check that the content is true. Validation costs about a
+microsecond per message, of which a loop iteration has a few, and less than 0.1 us per entry in a message.
 """
 
 from __future__ import annotations
@@ -17,26 +17,26 @@ from typing import Annotated, Any, Final
 import msgspec
 
 Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
-"""An index, a term, a number of things: far above all that is real, far below what the journal's fields hold."""
+"""An index, term or count. The bound is far above any real value and well within the journal's fields."""
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
-"""A node's own clock; neither infinite nor a NaN."""
+"""A reading of a node's clock; never infinite or NaN."""
 
 _BYTES: Final = (bytes,)
 
 
 class BadMessage(ValueError):
-    """Another node said something that no node in order says. Its link is to be broken."""
+    """A peer sent a message that no correct node sends. The receiver closes the link."""
 
 
 class Shape(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
-    """The fields that every message begins with; a subclass for each kind adds the others, in their order."""
+    """The fields that start every message. A subclass per message kind adds the remaining fields in order."""
 
     kind: int
     shard: Count
 
 
 def require(message: Any, shapes: Mapping[int, type[Shape]]) -> None:
-    """Raises BadMessage unless `message` (a list that begins with an int) has the shape of its kind."""
+    """Raises BadMessage unless `message`, a list that starts with its kind, has the shape of that kind."""
     shape = shapes.get(message[0])
     if shape is None:
         raise BadMessage(f"unknown kind {message[0]}")

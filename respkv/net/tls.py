@@ -1,15 +1,14 @@
-"""TLS for clients and between nodes: contexts from the configuration, checked before they replace others.
+"""Builds and validates the TLS contexts for clients and for links between nodes.
 
-| option                               | what for                                                               |
-| ------------------------------------ | ---------------------------------------------------------------------- |
-| `tls-cert-file`, `tls-key-file`      | this node's certificate, towards clients and towards other nodes       |
-| `tls-ca-cert-file`, `tls-ca-cert-dir` | who signs the certificates of clients and of other nodes              |
-| `tls-auth-clients`                   | whether a client must show a certificate: `yes`, `no`, or `optional`   |
-| `tls-protocols`, `tls-ciphers`       | what may be spoken                                                     |
+| option                                | purpose                                                         |
+| ------------------------------------- | --------------------------------------------------------------- |
+| `tls-cert-file`, `tls-key-file`       | this node's certificate, presented to clients and other nodes   |
+| `tls-ca-cert-file`, `tls-ca-cert-dir` | the CAs that sign the certificates of clients and other nodes   |
+| `tls-auth-clients`                    | whether clients need a certificate: `yes`, `no` or `optional`   |
+| `tls-protocols`, `tls-ciphers`        | the allowed protocol versions and ciphers                       |
 
-Nodes always show each other certificates, signed by a common authority; names in them are not compared, as the secret
-of the cluster tells who belongs to it. A file that is given for both ends needs both usages, or none, in its
-extensions.
+Nodes always use mutual TLS with a common CA. Host names are not verified, because the cluster secret establishes
+membership. A certificate that serves as both client and server certificate needs both extended key usages, or none.
 """
 
 from __future__ import annotations
@@ -33,12 +32,12 @@ def is_used(config: Config) -> bool:
 
 
 def options_of(config: Config) -> tuple[object, ...]:
-    """All that a context depends on."""
+    """Returns the values of all options that a TLS context depends on."""
     return tuple(getattr(config, name) for name in vars(config) if name.startswith("tls_"))
 
 
 def for_clients(config: Config) -> ssl.SSLContext:
-    """What listens for clients. Raises ConfigError."""
+    """Returns the server context for client listeners. Raises ConfigError."""
     context = _context(ssl.PROTOCOL_TLS_SERVER, config)
     if config.tls_auth_clients != "no":
         context.verify_mode = ssl.CERT_REQUIRED if config.tls_auth_clients == "yes" else ssl.CERT_OPTIONAL
@@ -47,7 +46,7 @@ def for_clients(config: Config) -> ssl.SSLContext:
 
 
 def for_peers(config: Config, *, dials: bool) -> ssl.SSLContext:
-    """What speaks with other nodes. Raises ConfigError."""
+    """Returns the context for outgoing (`dials`) or incoming peer links. Raises ConfigError."""
     context = _context(ssl.PROTOCOL_TLS_CLIENT if dials else ssl.PROTOCOL_TLS_SERVER, config)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
@@ -56,7 +55,7 @@ def for_peers(config: Config, *, dials: bool) -> ssl.SSLContext:
 
 
 def for_tools(config: Config) -> ssl.SSLContext | None:
-    """What the command line needs to speak with the standalone view of a node of this configuration; None: nothing.
+    """Returns the client context that tools need for the node's `port`, or None if that port does not use TLS.
 
     Raises ConfigError.
     """
@@ -72,21 +71,21 @@ def for_tools(config: Config) -> ssl.SSLContext | None:
 
 
 class PeerContexts(NamedTuple):
-    """What speaks with other nodes: when one dials, and when it is dialed."""
+    """The TLS contexts for outgoing and incoming peer links."""
 
     dials: ssl.SSLContext
     listens: ssl.SSLContext
 
 
 def peer_contexts(config: Config) -> PeerContexts | None:
-    """None: nodes do not speak TLS. Raises ConfigError."""
+    """Returns the contexts for peer links, or None if they do not use TLS. Raises ConfigError."""
     if not config.tls_cluster:
         return None
     return PeerContexts(for_peers(config, dials=True), for_peers(config, dials=False))
 
 
 def check(config: Config) -> None:
-    """Raises ConfigError if what the configuration asks for cannot be."""
+    """Raises ConfigError if a required TLS context cannot be built from `config`."""
     if config.tls_port or config.tls_cluster_port:
         for_clients(config)
     peer_contexts(config)
@@ -101,7 +100,7 @@ def _context(protocol: int, config: Config) -> ssl.SSLContext:
         _load("tls-ciphers", config.tls_ciphers, lambda: context.set_ciphers(config.tls_ciphers))
     certificate, key = config.tls_cert_file, config.tls_key_file
     if certificate is None:
-        raise ConfigError("tls-cert-file", "must be given for TLS")
+        raise ConfigError("tls-cert-file", "is required for TLS")
     _check_readable("tls-cert-file", certificate)
     _check_readable("tls-key-file", key)
     _load("tls-cert-file", certificate, lambda: _load_chain(context, certificate, key, config.tls_key_file_pass))
@@ -111,7 +110,7 @@ def _context(protocol: int, config: Config) -> ssl.SSLContext:
 def _load_chain(context: ssl.SSLContext, certificate: Path, key: Path | None, password: str) -> None:
     try:
         context.load_cert_chain(certificate, key, password)
-    except ssl.SSLError:  # which does not say what is missing in which of the two
+    except ssl.SSLError:  # OpenSSL does not report which file is at fault
         _check_pem("tls-cert-file", certificate, b"CERTIFICATE")
         _check_pem("tls-key-file", key or certificate, b"PRIVATE KEY")
         raise
@@ -120,7 +119,7 @@ def _load_chain(context: ssl.SSLContext, certificate: Path, key: Path | None, pa
 def _trust(context: ssl.SSLContext, config: Config) -> None:
     file, directory = config.tls_ca_cert_file, config.tls_ca_cert_dir
     if file is None and directory is None:
-        raise ConfigError("tls-ca-cert-file", "must be given to check certificates (tls-auth-clients, tls-cluster)")
+        raise ConfigError("tls-ca-cert-file", "is required to verify certificates (tls-auth-clients, tls-cluster)")
     _check_readable("tls-ca-cert-file", file)
     if directory is not None and not directory.is_dir():
         raise ConfigError("tls-ca-cert-dir", f"{directory}: no such directory")
@@ -137,7 +136,7 @@ def _check_readable(option: str, file: Path | None) -> None:
 
 def _check_pem(option: str, file: Path, kind: bytes) -> None:
     if re.search(rb"-----BEGIN [A-Z0-9 ]*%b-----\r?\n" % kind, file.read_bytes()) is None:
-        raise ConfigError(option, f"{file} cannot be used: no {kind.decode().lower()} in it as PEM (-----BEGIN ...)")
+        raise ConfigError(option, f"{file} cannot be used: it contains no PEM {kind.decode().lower()} (-----BEGIN ...)")
 
 
 def _load(option: str, value: object, load: Callable[[], object]) -> None:
@@ -145,6 +144,6 @@ def _load(option: str, value: object, load: Callable[[], object]) -> None:
         load()
     except (ssl.SSLError, OSError) as error:
         reason = getattr(error, "reason", None) or error.strerror or error.args[0]
-        if "PEM lib" in reason:  # it does not say more
-            reason = "a certificate or key is damaged, or tls-key-file-pass is not the key's password"
+        if "PEM lib" in reason:  # OpenSSL gives no details
+            reason = "a certificate or key is corrupt, or tls-key-file-pass is not the key's password"
         raise ConfigError(option, f"{value} cannot be used: {reason}") from None

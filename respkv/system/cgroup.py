@@ -1,7 +1,7 @@
-"""The control groups that this process is in: what a container may use is written there.
+"""Locates the control groups of this process, which hold a container's resource limits.
 
-A container sees all cores and all memory of its machine; its share is in files of its control group, or of one around
-it. `/proc/self/cgroup` names the group, and `/proc/self/mountinfo` the directory where the hierarchy is seen from here.
+A container sees all cores and memory of its host; its limits are in the files of its cgroup or of an ancestor.
+`/proc/self/cgroup` names the group, and `/proc/self/mountinfo` gives the mount point of each hierarchy.
 """
 
 from __future__ import annotations
@@ -16,8 +16,10 @@ PROCESS: Final = platform.PROC / "self"
 
 
 def groups(controller: str, process: Path = PROCESS) -> Iterator[Path]:
-    """The directories of the group and of those around it, in each hierarchy that may limit what `controller` (`cpu`,
-    `memory`) is about."""
+    """Yields the directories of the process's cgroup and its ancestors in each hierarchy that may have `controller`.
+
+    `controller` is a name such as `cpu` or `memory`. Yields nothing on a system without cgroups.
+    """
     for directory, mount in _innermost(controller, process):
         for group in (directory, *directory.parents):
             yield group
@@ -26,7 +28,7 @@ def groups(controller: str, process: Path = PROCESS) -> Iterator[Path]:
 
 
 def _innermost(controller: str, process: Path) -> Iterator[tuple[Path, Path]]:
-    """The directory of the process's own group in each of these hierarchies, and where that begins."""
+    """Yields the directory of the process's own cgroup in each matching hierarchy, with the hierarchy's mount point."""
     try:
         lines = (process / "cgroup").read_text().splitlines()
         mounts = (process / "mountinfo").read_text().splitlines()
@@ -44,6 +46,6 @@ def _innermost(controller: str, process: Path) -> Iterator[tuple[Path, Path]]:
             continue
         root, mount = fields.split(" ")[3:5]
         name = names[system]
-        # Where a container sees its own part alone, the name may still be that which the group has outside.
+        # A container that mounts only its own subtree may still see the group's path on the host.
         known = name.is_relative_to(root) and ".." not in name.parts
         yield Path(mount) / (name.relative_to(root) if known else ""), Path(mount)

@@ -1,8 +1,8 @@
-"""Processes of this package, started by another one of it.
+"""Builds the command line for a child process that runs a module of this package.
 
-`python -m` looks for modules in the working directory first, where people keep files of their own: a `queue.py` there
-would take the place of the library's. A process that is started here gets this very package, wherever it lies, and
-every other module from where Python has it; the place that the package came from is looked at last.
+`python -m` searches the working directory first, so a user's `queue.py` there would shadow the standard library. A
+child that is started with `command` imports this same copy of respkv, and every other module from Python's usual path.
+The directory that contains respkv is searched last.
 """
 
 from __future__ import annotations
@@ -20,6 +20,6 @@ _START: Final = (
 
 
 def command(module: str, *arguments: str) -> list[str]:
-    """The command line that runs `module` as `python -m` would."""
+    """Returns a command line that runs `module` as `python -m` would."""
     root = Path(respkv.__file__).parents[1]
     return [sys.executable, "-P", "-c", _START, str(root), module, *arguments]

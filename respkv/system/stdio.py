@@ -1,7 +1,7 @@
-"""Standard input, output and error of a process of this package: whatever it was started with, they are there.
+"""Ensures that standard input, output and error are open.
 
-A shell can start a program without them (`<&-`), and so do some supervisors. The next file that is opened would be
-taken for the missing one then: a log file for standard output, the event loop's own descriptors for standard error.
+A shell (`<&-`) or a supervisor can start a program without them. The next file to be opened would then take the missing
+descriptor: a log file could become standard output, or an event loop descriptor standard error.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ _STREAMS: Final = (("stdin", "r"), ("stdout", "w"), ("stderr", "w"))
 
 
 def open_missing() -> None:
-    """Opens /dev/null in the place of each that is closed, for this process and those that it starts.
+    """Opens /dev/null in place of each closed standard stream, for this process and its children.
 
-    To be called before anything else is opened. Raises OSError.
+    Call it before opening any other file. Raises OSError.
     """
     for number, (name, mode) in enumerate(_STREAMS):
         try:
             os.fstat(number)
         except OSError:
-            os.open(os.devnull, os.O_RDWR)  # it gets the lowest free number: this one
+            os.open(os.devnull, os.O_RDWR)  # takes the lowest free descriptor, which is `number`
             os.set_inheritable(number, True)
-            setattr(sys, name, open(number, mode, encoding="utf-8", closefd=False))  # noqa: SIM115 - for good
+            setattr(sys, name, open(number, mode, encoding="utf-8", closefd=False))  # noqa: SIM115 - kept open

@@ -1,7 +1,7 @@
-"""What must not hold the event loop: waiting for the disk. Jobs run in threads, completions come back to the loop.
+"""Runs blocking disk operations in threads and delivers their results on the event loop.
 
-A hop to a thread and back costs 50-150 us, so only fdatasync and its like go there; and not even that where the disk
-takes no longer than the hop.
+A round trip to a thread costs 50-150 us, so only fdatasync and similar calls use one. Even a sync runs on the loop when
+the disk is about as fast as that round trip.
 """
 
 from __future__ import annotations
@@ -24,42 +24,47 @@ Wait = Callable[[], object]
 
 SLICE_PAUSE_S = 0.002
 
-QUICK_S = 0.0005
+FAST_SYNC_S = 0.0005
 STALL_S = 0.01
-REST = 20
+BACKOFF_FACTOR = 20
 SAMPLES = 32
 
 THREADS: Final = 6
-"""Of a node beside its main one: two of those below, and the four of the event loop, which aborts without them."""
+"""The threads that a node needs besides its main thread: a `Worker`, a `Syncer`, and the four of libuv's pool. libuv
+aborts if it cannot start those.
+"""
 
 
 def check_threads() -> None:
-    """Raises ConfigError if a node, which does not run yet, would not get its threads."""
+    """Raises ConfigError if the process cannot start the threads that a node needs. Call it before the node starts."""
     end = threading.Event()
     threads: list[threading.Thread] = []
     try:
         for _ in range(THREADS):
-            threads.append(_started(end.wait, "trial"))
+            threads.append(_start_thread(end.wait, "trial"))
     finally:
         end.set()
         for thread in threads:
             thread.join()
 
 
-def _started(run: Callable[[], object], name: str) -> threading.Thread:
+def _start_thread(run: Callable[[], object], name: str) -> threading.Thread:
     thread = threading.Thread(target=run, name=name, daemon=True)
     try:
         thread.start()
     except RuntimeError:
-        reason = f"no more threads can be started, a node needs {THREADS + 1}: raise it, or the container's pids limit"
+        reason = (
+            f"cannot start another thread, and a node needs {THREADS + 1}: raise this limit or the container's pids "
+            "limit"
+        )
         raise ConfigError("ulimit -u", reason) from None
     return thread
 
 
 class Worker:
-    """One thread that runs jobs in order; `done(error or None)` is then called on the loop.
+    """A thread that runs jobs in order and then calls `done(error or None)` on the event loop.
 
-    What needs what the loop owns is not for it: that is done on the loop in slices, with a `pause` behind each.
+    Jobs must not touch state that the loop owns. Such work runs on the loop in slices, with a `pause` after each.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, name: str) -> None:
@@ -67,17 +72,17 @@ class Worker:
         self._jobs: deque[tuple[Job, Done, threading.Event] | None] = deque()
         self._ready = threading.Semaphore(0)
         self._pacing = asyncio.Lock()
-        self._thread = _started(self._run, name)
+        self._thread = _start_thread(self._run, name)
 
     def submit(self, job: Job, done: Done) -> Wait:
-        """What it returns, when called, waits until the job has ended."""
+        """Queues `job` and returns a function that blocks until it has finished."""
         ended = threading.Event()
         self._jobs.append((job, done, ended))
         self._ready.release()
         return ended.wait
 
     async def run(self, job: Job) -> None:
-        """Awaits `job`; raises what it raised."""
+        """Runs `job` in the thread and waits for it. Raises the job's exception."""
         future: asyncio.Future[None] = self._loop.create_future()
 
         def done(error: BaseException | None) -> None:
@@ -91,7 +96,7 @@ class Worker:
         await future
 
     async def pause(self) -> None:
-        """Behind a slice of work on the loop: leaves it to the clients, however many have work to do."""
+        """Yields the loop to clients after a slice of background work. Concurrent callers pause one after another."""
         async with self._pacing:
             await asyncio.sleep(SLICE_PAUSE_S)
 
@@ -111,7 +116,7 @@ class Worker:
             error: BaseException | None = None
             try:
                 job()
-            except BaseException as caught:  # noqa: BLE001 - handed to the loop, whatever it is
+            except BaseException as caught:  # noqa: BLE001 - passed to the loop
                 error = caught
             ended.set()
             try:
@@ -121,15 +126,15 @@ class Worker:
 
 
 class Syncer:
-    """Group commit: fdatasyncs the newest request whenever it is free; requests in between are one.
+    """Group commit for the journal: syncs the newest request, which covers all earlier ones.
 
-    A thread does that, or, with `request_at_once`, the loop itself at the end of its turn as long as the disk is quick:
-    of the last `SAMPLES` syncs a quarter took less than `QUICK_S` (the others may have waited for the processor, or for
-    another's), and none since then `STALL_S`. So one sync that stalls holds the loop, not the next ones: what is beyond
-    `STALL_S` is followed by a rest `REST` times as long.
+    Syncs normally run in a thread. With `request_at_once` they run on the loop, at the end of its iteration, as long as
+    the disk is fast: more than a quarter of the last `SAMPLES` syncs took less than `FAST_SYNC_S` (the others may have
+    waited for the CPU or for other I/O), and none since took `STALL_S`. A stalled sync therefore blocks the loop only
+    once. Sampling then resumes after `BACKOFF_FACTOR` times the duration in excess of `STALL_S`.
 
-    `done(sequence, error or None)` is called on the loop once everything up to `sequence` is on the disk, behind
-    `observe` with the seconds that it took.
+    Once everything up to `sequence` is on disk, the loop calls `observe(seconds)` and then `done(sequence, error or
+    None)`.
     """
 
     def __init__(
@@ -143,22 +148,24 @@ class Syncer:
         self._done = done
         self._sync = sync
         self._observe = observe
-        self._quick = False
-        self._took: list[float] = []
-        self._rests_until = 0.0
-        self._asked = self._answered = -1  # sequence numbers, of the thread
+        self._is_fast = False
+        self._durations_s: list[float] = []
+        self._backoff_until = 0.0
+        self._requested = self._completed = -1  # the thread's latest sequence numbers
         self._due: tuple[tuple[int, ...], int] | None = None
         self._requests: SimpleQueue[tuple[tuple[int, ...], int] | None] = SimpleQueue()
-        self._thread = _started(self._run, "journal-sync")
+        self._thread = _start_thread(self._run, "journal-sync")
 
     def request(self, descriptors: tuple[int, ...], sequence: int) -> None:
-        """In the thread."""
-        self._asked = sequence
+        """Requests a sync in the thread."""
+        self._requested = sequence
         self._requests.put((descriptors, sequence))
 
     def request_at_once(self, descriptors: tuple[int, ...], sequence: int) -> None:
-        """At the `end_turn` that follows, if that is no worse."""
-        if self._quick and self._answered == self._asked:
+        """Requests a sync at the next `end_turn` if the disk is fast and the thread is idle,
+        otherwise in the thread.
+        """
+        if self._is_fast and self._completed == self._requested:
             self._due = (descriptors, sequence)
         else:
             self.request(descriptors, sequence)
@@ -166,10 +173,10 @@ class Syncer:
     def end_turn(self) -> None:
         if self._due is not None:
             (descriptors, sequence), self._due = self._due, None
-            self._ended(sequence, *self._sync_all(descriptors))
+            self._finish(sequence, *self._sync_all(descriptors))
 
     def stop(self) -> None:
-        """Waits for what is under way."""
+        """Waits for the requested syncs and ends the thread."""
         self._requests.put(None)
         self._thread.join()
 
@@ -185,7 +192,7 @@ class Syncer:
             descriptors, sequence = request
             error, seconds = self._sync_all(descriptors)
             try:
-                self._loop.call_soon_threadsafe(self._thread_ended, sequence, error, seconds)
+                self._loop.call_soon_threadsafe(self._on_thread_done, sequence, error, seconds)
             except RuntimeError:  # the loop is closed
                 return
 
@@ -195,27 +202,27 @@ class Syncer:
         try:
             for descriptor in descriptors:
                 self._sync(descriptor)
-        except BaseException as caught:  # noqa: BLE001 - handed to the loop, whatever it is
+        except BaseException as caught:  # noqa: BLE001 - passed to the loop
             error = caught
         return error, time.monotonic() - started
 
-    def _thread_ended(self, sequence: int, error: BaseException | None, seconds: float) -> None:
-        self._answered = sequence
-        self._ended(sequence, error, seconds)
+    def _on_thread_done(self, sequence: int, error: BaseException | None, seconds: float) -> None:
+        self._completed = sequence
+        self._finish(sequence, error, seconds)
 
-    def _ended(self, sequence: int, error: BaseException | None, seconds: float) -> None:
-        self._judge(seconds)
+    def _finish(self, sequence: int, error: BaseException | None, seconds: float) -> None:
+        self._update_is_fast(seconds)
         self._observe(seconds)
         self._done(sequence, error)
 
-    def _judge(self, seconds: float) -> None:
-        """Whether the disk is quick."""
+    def _update_is_fast(self, seconds: float) -> None:
+        """Records the duration of a sync and decides whether the disk is fast enough to sync on the loop."""
         if seconds >= STALL_S:
-            self._quick = False
-            self._took.clear()
-            self._rests_until = time.monotonic() + REST * (seconds - STALL_S)
-        elif time.monotonic() >= self._rests_until:
-            self._took.append(seconds)
-            if len(self._took) == SAMPLES:
-                self._quick = sorted(self._took)[SAMPLES // 4] < QUICK_S
-                self._took.clear()
+            self._is_fast = False
+            self._durations_s.clear()
+            self._backoff_until = time.monotonic() + BACKOFF_FACTOR * (seconds - STALL_S)
+        elif time.monotonic() >= self._backoff_until:
+            self._durations_s.append(seconds)
+            if len(self._durations_s) == SAMPLES:
+                self._is_fast = sorted(self._durations_s)[SAMPLES // 4] < FAST_SYNC_S
+                self._durations_s.clear()

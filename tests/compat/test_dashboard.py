@@ -17,7 +17,7 @@ import redis
 
 import respkv
 from respkv.admin.client import Address
-from respkv.admin.overview import look
+from respkv.admin.overview import sample_cluster
 from respkv.cli.top import _called
 from tests.support.cluster import ROOT, TestCluster, free_ports
 
@@ -117,7 +117,7 @@ def test_a_browser_shows_it_and_runs_nothing_of_users(site: Site, client: redis.
     command += ["--disable-background-networking", f"--user-data-dir={tmp_path}", "--virtual-time-budget=5000"]
     command += ["--dump-dom", f"http://127.0.0.1:{site.port}/"]
     page = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
-    assert "1 node, 1 shard, all well" in page
+    assert "1 node, 1 shard, healthy" in page
     assert "&lt;img src=x onerror=" in page
     assert "<img" not in page
     assert "<title>respkv</title>" in page
@@ -136,6 +136,6 @@ def test_a_node_that_comes_back_has_not_run_all_its_commands_just_now() -> None:
 
 
 def test_all_nodes_of_a_cluster_are_shown_with_the_port_of_the_same_view(cluster: TestCluster) -> None:
-    seen = look(Address(cluster.nodes[1].host, cluster.nodes[1].port))
+    seen = sample_cluster(Address(cluster.nodes[1].host, cluster.nodes[1].port))
     addresses = {node["address"] for node in seen["nodes"]}
     assert addresses == {f"{node.host}:{node.cluster_port}" for node in cluster.nodes}

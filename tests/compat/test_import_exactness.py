@@ -145,7 +145,7 @@ def test_a_source_with_another_history_is_not_reported_as_complete(sources: Sour
     source = sources.server("--enable-debug-command", "yes")
     importer = sources.importer(source.url, target.url).following()
     source("DEBUG", "CHANGE-REPL-ID")
-    assert "the old server was restarted" in importer.finish(1)
+    assert "the source was restarted" in importer.finish(1)
 
 
 def test_missing_rights_are_named(sources: Sources, target: Connection) -> None:

@@ -105,7 +105,7 @@ def test_a_file_comes_and_goes(
         "3 keys differ",
         "new (database 0): only at the target",
         "number (database 0): only at the source",
-        "string (database 0): another value",
+        "string (database 0): different value",
     ]
 
     assert "16 keys written" in run("export", tmp_path / "export.rdb", "--url", server.url)
@@ -155,14 +155,14 @@ def test_large_values_are_compared_in_pieces(
 
     ours.xack("stream", "group", "1-0")
     assert run("compare", source, "--url", server.url, status=1).splitlines() == [
-        "stream (database 0): another value",
+        "stream (database 0): different value",
         "1 key differs",
     ]
     ours.flushall()
     fill_large(ours, "LAST")
     differing = run("compare", source, "--url", server.url, status=1).splitlines()
     names = ("string", "list", "set", "hash", "other hash", "zset", "stream")
-    assert sorted(differing[:-1]) == sorted(f"{name} (database 0): another value" for name in names)
+    assert sorted(differing[:-1]) == sorted(f"{name} (database 0): different value" for name in names)
 
 
 def test_what_is_written_meanwhile_comes_over(
@@ -195,7 +195,7 @@ def test_what_is_written_meanwhile_comes_over(
     process.send_signal(signal.SIGINT)
     output, _ = process.communicate(timeout=30)
     assert process.returncode == 0, output
-    assert "now let clients use the new server" in output
+    assert "clients can now switch to the new server" in output
     assert ours.llen("log") == written
     assert run("compare", f"redis://127.0.0.1:{redis_port}", "--url", server.url) == "no difference\n"
 
@@ -215,9 +215,9 @@ def test_what_is_no_file_of_redis_is_refused(server: respkv.Server, theirs: redi
     data = Path(theirs.config_get("dir")["dir"], theirs.config_get("dbfilename")["dbfilename"]).read_bytes()
     for content, reason in (
         (b"", "the file is empty"),
-        (b"something else", "this is no RDB file"),
-        (data[:-20], "damaged or cut off"),
-        (data.replace(b"xxx", b"xxy", 1), "damaged or cut off"),
+        (b"something else", "not an RDB file"),
+        (data[:-20], "corrupt or truncated"),
+        (data.replace(b"xxx", b"xxy", 1), "corrupt or truncated"),
     ):
         (tmp_path / "file").write_bytes(content)
         if content != data:
@@ -258,7 +258,7 @@ def test_all_masters_of_a_cluster_are_compared(server: respkv.Server, ours: redi
 
         masters[1].flushall()  # of its own keys
         output, _ = process.communicate(timeout=30)
-        assert "begin again" in output
+        assert "start again" in output
         assert process.returncode == 1
         assert ours.dbsize() == 90
 

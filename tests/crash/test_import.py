@@ -113,7 +113,7 @@ def test_an_import_ends_when_the_old_server_was_killed(tmp_path: Path, keeps_dat
             assert redis.Redis(port=port).incr("counter") == (1002 if keeps_data else 1)
             _, errors = process.communicate(timeout=100)
         assert process.returncode == 1
-        assert "the old server was restarted" in errors
+        assert "the source was restarted" in errors
         assert ours.get("counter") == b"1001"
 
 

@@ -92,7 +92,7 @@ def replication_streams(rng: Random) -> None:
             _replay(source)
         finally:
             source.close()
-            assert broken != "nothing" or source.given == OFFSET + len(stream)
+            assert broken != "nothing" or source.consumed_offset == OFFSET + len(stream)
         return
     assert broken != "nothing"
 

@@ -62,7 +62,7 @@ def test_help_of_server_lists_every_option(capsys: pytest.CaptureFixture[str]) -
 def test_help_of_server_shows_choices_and_defaults_as_they_are_written() -> None:
     command = [sys.executable, "-m", "respkv", "server", "--help"]
     shown = subprocess.check_output(command, env=os.environ | {"COLUMNS": "300"}, text=True)
-    assert "Least level that is logged. [choices: debug, info, warning, error] [default: info]" in shown
+    assert "Minimum level that is logged. [choices: debug, info, warning, error] [default: info]" in shown
     for name, option in options().items():
         line = next(line for line in shown.splitlines() if f" {option.flag} " in line)
         for default in re.findall(r"\[default: (.*)\]", line):
@@ -83,7 +83,7 @@ def test_help_of_server_shows_choices_and_defaults_as_they_are_written() -> None
         (["cluster"], "DIR"),
         (["cluster", "DIR", "--nodes", "x"], "--nodes"),
         (["cluster", "DIR", "--nodes", "0"], "--nodes: must be an integer from 1 to 100, not 0"),
-        (["cluster", "DIR", "--replicas", "4"], "--replicas: 4 replicas need as many nodes, not 3"),
+        (["cluster", "DIR", "--replicas", "4"], "--replicas: 4 replicas need at least 4 nodes, not 3"),
         (["cluster", "DIR", "--port", "60000"], "--port: must be an integer from 1 to 55533, not 60000"),
         (
             ["cluster", "DIR", "--hosts", "a,b"],
@@ -311,7 +311,7 @@ def test_a_cluster_runs_tells_what_happens_and_stops(
         f"redis-cli -c -p {port + 1000} ",
         f"port={port}, decode",
         "3 nodes, 3 shards",
-        "needs them on one shard",
+        "needs all its keys on one shard",
     ):
         says(text)
 
@@ -358,7 +358,10 @@ def test_a_node_that_runs_already_is_left_alone(tmp_path: Path, start: Callable[
         eventually((data / "node-1" / "respkv.pid").exists)
         process = start(*argv)
         eventually(lambda: "Ctrl-C stops the nodes that were started here." in (tmp_path / "out").read_text())
-        assert "n1 already runs" in (tmp_path / "out").read_text() or "already in use" in (tmp_path / "out").read_text()
+        assert (
+            "n1 is already running" in (tmp_path / "out").read_text()
+            or "already in use" in (tmp_path / "out").read_text()
+        )
         process.terminate()
         assert process.wait(30) == 0
         assert by_hand.poll() is None
@@ -391,10 +394,10 @@ def test_what_else_answers_at_a_nodes_address_is_not_taken_for_the_node(
     file, told = other / "node-1" / "respkv.toml", "node n1 of another cluster"
     if "password" in who:
         file.write_text(f'requirepass = "secret"\n{file.read_text()}')
-        told = "NOAUTH is all that it tells"
+        told = "it replies only with NOAUTH"
     if who == "not a node":
         (other / "node-1" / "plain").touch()
-        told = "not a node of respkv"
+        told = "not a respkv node"
     with subprocess.Popen([sys.executable, FAKE, str(file)]) as stranger:
         try:
             eventually((other / "node-1" / "respkv.pid").exists)
@@ -402,7 +405,7 @@ def test_what_else_answers_at_a_nodes_address_is_not_taken_for_the_node(
         finally:
             stranger.terminate()
     out = (tmp_path / "out").read_text()
-    assert f"n1: something else answers at 127.0.0.1:{port}: {told}\n" in out
+    assert f"n1: another server responds at 127.0.0.1:{port}: {told}\n" in out
     assert "no node is running" in out
     assert "n1 up" not in out
     assert "ready" not in out.replace("already", "")
@@ -432,7 +435,7 @@ def test_a_cluster_whose_nodes_all_fail_says_why_and_ends(
     assert start(*argv).wait(30) == 1
     out = (tmp_path / "out").read_text()
     assert "n1 down: exit status 1" in out
-    assert "n1 said last: it is broken" in out
+    assert "n1 last log line: it is broken" in out
 
 
 def test_check_finds_a_flipped_bit_and_names_the_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -511,7 +514,7 @@ def test_check_sees_that_a_journal_or_a_shard_is_gone_or_too_old(
     assert main(["check", str(tmp_path)]) == 0
     shutil.rmtree(tmp_path / "shard-0")
     assert main(["check", str(tmp_path)]) == 1
-    assert "holds entries up to 0, the journal begins behind 6" in capsys.readouterr().out
+    assert "holds entries up to 0, the journal begins after 6" in capsys.readouterr().out
     Bitcask(tmp_path / "shard-0").close()
     shutil.rmtree(tmp_path / "journal")
     assert main(["check", str(tmp_path)]) == 1

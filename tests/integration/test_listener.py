@@ -107,18 +107,18 @@ def test_a_port_that_an_outgoing_connection_has_is_waited_for(outgoing: socket.s
 
 
 def test_who_has_the_port_and_what_to_do_is_told(outgoing: socket.socket, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listener, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(listener, "BIND_TIMEOUT_S", 0.0)
     port = outgoing.getsockname()[1]
-    told = f"peer-port: {port} at {HOST}: Address already in use: an outgoing connection has it; choose a port outside"
+    told = f"peer-port: {port} at {HOST}: Address already in use: an outgoing connection uses it; choose a port outside"
     with pytest.raises(ConfigError, match=told):
         uvloop.run(listen_and_close([HOST], port, "peer-port"))
 
 
 def test_a_port_that_a_server_has_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listener, "PATIENCE_S", 1e9)
+    monkeypatch.setattr(listener, "BIND_TIMEOUT_S", 1e9)
     with socket.create_server((HOST, 0)) as server:
         port = server.getsockname()[1]
-        told = f"tls-port: {port} at {HOST}: Address already in use: stop what listens there, or choose another port"
+        told = f"tls-port: {port} at {HOST}: Address already in use: stop the process that listens there, or"
         with pytest.raises(ConfigError, match=told):
             uvloop.run(listen_and_close([HOST], port, "tls-port"))
 

@@ -33,7 +33,7 @@ def refusal(flags: dict[str, str]) -> str:
         ({"user": "a on\nfoo +nosuch"}, "user: line:2: Error in applying operation '+nosuch': Unknown command or"),
         ({"aclfile": "none"}, "aclfile: Error loading ACLs, opening file 'none': No such file or directory"),
         ({"user": "foo on", "aclfile": "none"}, "aclfile: there may be users in the configuration or an ACL file"),
-        ({"tls-port": "7000"}, "tls-cert-file: must be given for TLS"),
+        ({"tls-port": "7000"}, "tls-cert-file: is required for TLS"),
         ({"tls-port": "7000", "tls-cert-file": "none"}, "tls-cert-file: none: No such file or directory"),
         (
             {"tls-port": "7000", "tls-cert-file": "junk", "tls-key-file": "none"},
@@ -90,7 +90,7 @@ def test_a_server_that_cannot_be_ends_with_status_2_and_one_line(tmp_path: Path)
     ("flags", "told"),
     [
         ("--port {free} --bind 300.1.1.1", "bind: 300.1.1.1, port {free}: "),
-        ("--port {taken}", "port: {taken} at 127.0.0.1: Address already in use: stop what listens there"),
+        ("--port {taken}", "port: {taken} at 127.0.0.1: Address already in use: stop the process that listens there"),
         ("--port {free} --metrics-port {taken}", "metrics-port: {taken} at 127.0.0.1: Address already in use"),
         ("--port {free} --unixsocket data", "unixsocket: data: Address already in use"),
     ],

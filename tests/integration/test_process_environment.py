@@ -105,7 +105,9 @@ def test_missing_threads_are_one_line(
         started.append(thread)
 
     monkeypatch.setattr(threading.Thread, "start", start_few)
-    with pytest.raises(ConfigError, match="ulimit -u: no more threads can be started, a node needs 7: raise it"):
+    with pytest.raises(
+        ConfigError, match="ulimit -u: cannot start another thread, and a node needs 7: raise this limit"
+    ):
         check_threads()
     assert len(started) == THREADS - 1
     assert not any(thread.is_alive() for thread in started)

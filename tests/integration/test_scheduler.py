@@ -10,7 +10,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from respkv.cli.cluster import Wanted
+from respkv.cli.cluster import ClusterFlags
 from respkv.cli.cluster import run as write_cluster
 from respkv.cluster.slots import slot_of
 from respkv.config import Config, load
@@ -30,7 +30,7 @@ from tests.unit.cluster.test_peers import until
 
 
 def cluster(tmp_path: Path) -> list[Config]:
-    wanted = Wanted(nodes=3, shards=1, replicas=3, port=free_ports(3), hosts=None)
+    wanted = ClusterFlags(nodes=3, shards=1, replicas=3, port=free_ports(3), hosts=None)
     assert write_cluster(tmp_path, wanted, init_only=True) == 0
     return [load(tmp_path / f"node-{i}" / "respkv.toml", environ={}) for i in (1, 2, 3)]
 
@@ -53,7 +53,7 @@ def test_a_quick_disk_has_short_writes_at_the_end_of_the_turn(tmp_path: Path, ke
     async def scenario() -> None:
         async with serving(alone(tmp_path)) as (node,):
             await nothing_open(node)
-            node.journal_sync.syncer._quick = True
+            node.journal_sync.syncer._is_fast = True
             part = incr(node, b"k" * key_bytes)
             node.scheduler.run()
             assert (node.journal.synced == node.journal.sequence) is at_once
@@ -76,7 +76,7 @@ def test_a_put_is_answered_when_the_disk_has_it_and_applied_behind_that(tmp_path
     async def scenario() -> None:
         async with serving(alone(tmp_path)) as (node,):
             await nothing_open(node)
-            node.journal_sync.syncer._quick = True
+            node.journal_sync.syncer._is_fast = True
             sync_all, send = node.journal_sync.syncer._sync_all, node.server.send_posted
             applying = node.replicas[0].proposer.applying
             apply = applying.apply
@@ -156,7 +156,7 @@ def test_a_long_write_goes_on_turn_by_turn(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with serving(alone(tmp_path)) as (node,):
             node.journal_sync.syncer._judge = lambda seconds: None  # the disk stays fast
-            node.journal_sync.syncer._quick = True
+            node.journal_sync.syncer._is_fast = True
             for value_bytes in (1 << 10, 9 << 20, 1 << 10):
                 part = Waiter()
                 node.proposers[0].batcher.join(part)
@@ -189,7 +189,7 @@ def test_what_has_gathered_meanwhile_has_its_own_turn(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with serving(alone(tmp_path)) as (node,):
             await nothing_open(node)
-            node.journal_sync.syncer._quick = True
+            node.journal_sync.syncer._is_fast = True
             first, second = incr(node, b"a"), Waiter()
             sync_all = node.journal_sync.syncer._sync_all
 
@@ -211,7 +211,7 @@ def test_what_has_gathered_meanwhile_has_its_own_turn(tmp_path: Path) -> None:
 def test_what_is_written_without_waiting_for_the_disk_is_not_synced_in_the_turn(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with serving(alone(tmp_path, appendfsync="no")) as (node,):
-            node.journal_sync.syncer._quick = True
+            node.journal_sync.syncer._is_fast = True
             synced = node.journal.synced
             await incr(node, b"key").wait()
             assert node.journal.synced == synced < node.journal.sequence
@@ -257,7 +257,7 @@ def test_a_follower_with_a_quick_disk_acknowledges_in_the_turn_that_brought_an_e
         async with serving(*cluster(tmp_path)) as nodes:
             (leader,) = [node for node in nodes if node.proposers[0].leads]
             follower = nodes[nodes.index(leader) - 1]
-            follower.journal_sync.syncer._quick = True
+            follower.journal_sync.syncer._is_fast = True
             follow(follower, leader.config.node)
             part = incr(leader, b"k" * (64 << 10))
             index = leader.replicas[0].group.log[-1][1] + 1

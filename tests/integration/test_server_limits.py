@@ -353,5 +353,5 @@ def test_config_rewrite_refuses_what_the_file_cannot_hold(tmp_path: Path) -> Non
     file = tmp_path / "respkv.toml"
     file.write_text("timeout = 10\n")
     config = replace(load(file, {}), requirepass=b"\xff".decode(errors="surrogateescape"))
-    with pytest.raises(ConfigError, match="requirepass is not UTF-8"):
+    with pytest.raises(ConfigError, match="requirepass is not valid UTF-8"):
         rewritten(config, {"requirepass"})

@@ -1,7 +1,7 @@
-"""The page that a node serves beside its metrics: `page.html`, and the data that it asks for every second.
+"""The web dashboard on the metrics port: `page.html`, and the JSON data that it polls every second.
 
-Who asks is a user of respkv, by HTTP's basic authentication. The node looks at the cluster as that user, so nobody sees
-more than the rights of that user cover.
+A visitor logs in as a respkv user with HTTP basic authentication. The node queries the cluster as that user, so the
+dashboard shows only what the user's ACL rules allow.
 
 Without a password, a request over loopback must name this machine in its `Host` header. Otherwise any web page could
 read the slow log, with its keys and values, by resolving its own domain to 127.0.0.1 (DNS rebinding).
@@ -22,17 +22,17 @@ from urllib.parse import urlsplit
 
 from respkv import errors
 from respkv.admin.client import Address
-from respkv.admin.overview import look
+from respkv.admin.overview import sample_cluster
 
 _App = Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]]
-_REFUSALS: Final = ("NOAUTH", "WRONGPASS", "NOPERM")
+_AUTH_ERRORS: Final = ("NOAUTH", "WRONGPASS", "NOPERM")
 _FOREIGN_HOST: Final = (
     "Without a password the dashboard answers only to local host names: use localhost, or set requirepass."
 )
 
 
 def _policy(page: str) -> str:
-    """Nothing but this page's own script may run, whatever keys and clients are called."""
+    """Returns a Content-Security-Policy that runs only the page's own script, whatever key or client names it shows."""
     script = page.partition("<script>")[2].partition("</script>")[0]
     digest = b64encode(sha256(script.encode()).digest()).decode()
     return f"default-src 'none'; style-src 'unsafe-inline'; connect-src 'self'; script-src 'sha256-{digest}'"
@@ -41,18 +41,23 @@ def _policy(page: str) -> str:
 def with_dashboard(
     metrics: _App, node: Address, is_protected: Callable[[], bool], has_password: Callable[[], bool]
 ) -> _App:
-    """Serves the page and its data, and has `metrics` answer everything else.
+    """Returns a WSGI application that serves the dashboard and passes every other request to `metrics`.
 
     Args:
-        node: where this node serves clients.
-        is_protected: whether it serves those of this machine alone (`protected-mode`).
+        metrics: the application that serves the metrics.
+        node: this node's client address.
+        is_protected: whether protected mode restricts the node to local clients.
         has_password: whether the default user needs a password.
     """
     page = (files(__package__) / "page.html").read_text()
-    safe = [("Content-Security-Policy", _policy(page)), ("Cache-Control", "no-store"), ("X-Frame-Options", "DENY")]
+    security_headers = [
+        ("Content-Security-Policy", _policy(page)),
+        ("Cache-Control", "no-store"),
+        ("X-Frame-Options", "DENY"),
+    ]
 
-    def answer(start: Callable[..., Any], status: str, kind: str, content: str, *more: tuple[str, str]) -> list[bytes]:
-        start(status, [("Content-Type", f"{kind}; charset=utf-8"), *safe, *more])
+    def respond(start: Callable[..., Any], status: str, kind: str, content: str, *more: tuple[str, str]) -> list[bytes]:
+        start(status, [("Content-Type", f"{kind}; charset=utf-8"), *security_headers, *more])
         return [content.encode()]
 
     def app(environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
@@ -62,17 +67,17 @@ def with_dashboard(
             return metrics(environ, start)
         is_local = _is_loopback(environ["REMOTE_ADDR"])
         if is_local and not has_password() and not _names_this_machine(environ.get("HTTP_HOST", "localhost"), node):
-            return answer(start, "403 Forbidden", "text/plain", _FOREIGN_HOST)
+            return respond(start, "403 Forbidden", "text/plain", _FOREIGN_HOST)
         if is_page:
-            return answer(start, "200 OK", "text/html", page)
+            return respond(start, "200 OK", "text/html", page)
         if is_protected() and not is_local:
-            return answer(start, "403 Forbidden", "text/plain", errors.protected_mode().text)
-        seen = look(_as_user(node, environ.get("HTTP_AUTHORIZATION", "")))
-        error = seen["nodes"][0]["error"]
-        if error.startswith(_REFUSALS):
+            return respond(start, "403 Forbidden", "text/plain", errors.protected_mode().text)
+        sample = sample_cluster(_as_user(node, environ.get("HTTP_AUTHORIZATION", "")))
+        error = sample["nodes"][0]["error"]
+        if error.startswith(_AUTH_ERRORS):
             login = "WWW-Authenticate", 'Basic realm="respkv"'
-            return answer(start, "401 Unauthorized", "text/plain", error, login)
-        return answer(start, "200 OK", "application/json", json.dumps(seen))
+            return respond(start, "401 Unauthorized", "text/plain", error, login)
+        return respond(start, "200 OK", "application/json", json.dumps(sample))
 
     return app
 
@@ -96,7 +101,7 @@ def _names_this_machine(header: str, node: Address) -> bool:
 
 
 def _as_user(node: Address, authorization: str) -> Address:
-    """The address with the name and password of an HTTP header."""
+    """Returns `node` with the user name and password from an HTTP Authorization header."""
     scheme, _, encoded = authorization.partition(" ")
     if scheme.lower() != "basic":
         return node

@@ -1,1 +1,1 @@
-"""Data from other servers of Redis's protocol, and to them: RDB files, and the stream that a replica gets."""
+"""Moves data to and from other Redis-protocol servers, by RDB files and the replication stream."""

@@ -1,7 +1,7 @@
-"""The data of a running cluster in one RDB file, each shard as of one moment.
+"""Exports a running cluster to one RDB file, from a point-in-time snapshot of each shard.
 
-The files of a shard come as they are (`BACKUP`), so its node has little to do. They are opened here, and their keys are
-written as DUMP would tell of them.
+`BACKUP` transfers a shard's data files unchanged, which costs its node little. This module opens the files locally and
+writes each key in the format of DUMP.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import BinaryIO, Final
 import respkv.commands  # noqa: F401 - fills the table
 from respkv.admin.client import Address, ClientError
 from respkv.admin.overview import find_leaders, gather
-from respkv.admin.transfer.copying import Seen
+from respkv.admin.transfer.copying import OnProgress
 from respkv.admin.transfer.files import Writer
 from respkv.admin.transfer.pipeline import Pipeline
 from respkv.commands.core.context import Context
@@ -33,20 +33,19 @@ from respkv.shard.state.machine import Machine
 from respkv.storage.opening import open_engine
 from respkv.system import platform
 
-_PIECE_BYTES: Final = 256 << 10
-_TOGETHER: Final = 4
+_CHUNK_BYTES: Final = 256 << 10
+_PIPELINED_CHUNKS: Final = 4
 _TRIES: Final = 5
 _RETRY_S: Final = 0.5
 _RETRIED: Final = frozenset(("", "TRYAGAIN", "CLUSTERDOWN", "TIMEOUT"))
 """Error codes after which the shard's leader is looked up again. A lost connection has the empty code."""
-_LEADERS_S: Final = 10.0  # for which a shard may have none
-_FETCHED_PART: Final = 3
-"""A third of the work is to fetch the files."""
+_LEADER_TIMEOUT_S: Final = 10.0  # how long a shard may be without a leader
+_PROGRESS_SCALE: Final = 3
+"""Fetching the files counts as one third of the progress."""
 
 
-class _Steady:
-    """Has what is written on the disk at once. Else a node on this machine that syncs its journal would have to wait
-    until all of it is."""
+class _SyncedWriter:
+    """Syncs after every write. Otherwise a journal sync of a node on this machine could wait for the whole export."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
@@ -54,28 +53,28 @@ class _Steady:
     def write(self, data: bytes) -> int:
         written = self._file.write(data)
         self._file.flush()
-        with suppress(OSError):  # a pipe
+        with suppress(OSError):  # a pipe cannot be synced
             platform.sync_data(self._file.fileno())
         return written
 
 
 class _Leaders:
-    """Where each shard is led, as any node tells that is known."""
+    """Finds each shard's leader by asking any known node."""
 
     def __init__(self, first: Address) -> None:
         self._nodes = [first]
 
     def find(self) -> dict[int, Address]:
-        """Waits for a while if a shard has none. Raises ClientError."""
-        until = time.monotonic() + _LEADERS_S
+        """Returns each shard's leader, waiting up to `_LEADER_TIMEOUT_S` for an election. Raises ClientError."""
+        deadline = time.monotonic() + _LEADER_TIMEOUT_S
         while True:
-            for place in tuple(self._nodes):
+            for endpoint in tuple(self._nodes):
                 try:
-                    return self._ask(place)
+                    return self._ask(endpoint)
                 except ClientError as error:
-                    if time.monotonic() > until or error.code:
+                    if time.monotonic() > deadline or error.code:
                         raise
-            time.sleep(_LEADERS_S / 100)
+            time.sleep(_LEADER_TIMEOUT_S / 100)
 
     def _ask(self, first: Address) -> dict[int, Address]:
         nodes = gather(first)
@@ -83,35 +82,37 @@ class _Leaders:
             raise ClientError(nodes[0].error, nodes[0].reason if nodes[0].refuses else "")
         leaders = find_leaders(nodes)
         if not leaders:
-            raise ClientError("this is no node of respkv", "ERR")
+            raise ClientError("the server is not a respkv node", "ERR")
         if None in leaders.values():
             raise ClientError("a shard has no leader")
-        places = {node.node: Address.parse(node.address) for node in nodes}
-        found = {name: replace(first, host=place.host, port=place.port) for name, place in places.items()}
+        addresses = {node.node: Address.parse(node.address) for node in nodes}
+        found = {name: replace(first, host=endpoint.host, port=endpoint.port) for name, endpoint in addresses.items()}
         self._nodes = list(dict.fromkeys((*self._nodes, *found.values())))
         return {shard: found[name] for shard, name in leaders.items() if name is not None}
 
 
-def write_backup(first: Address, output: BinaryIO, seen: Seen, warn: Callable[[str], None]) -> int:
-    """Writes what all shards of the cluster have that the node at `first` belongs to; returns how many keys. If a
-    leader is lost the next one is asked. Raises ClientError and OSError."""
-    writer, count, leaders = Writer(_Steady(output)), 0, _Leaders(first)
+def write_backup(first: Address, output: BinaryIO, on_progress: OnProgress, warn: Callable[[str], None]) -> int:
+    """Exports every shard of the cluster that contains `first`, and returns the number of keys.
+
+    If a leader fails, the shard is fetched again from its successor. Raises ClientError and OSError.
+    """
+    writer, count, leaders = Writer(_SyncedWriter(output)), 0, _Leaders(first)
     for shard in sorted(leaders.find()):
         with tempfile.TemporaryDirectory(prefix="respkv-backup-") as directory:
             path = Path(directory, str(shard))
             with naming(tempfile.gettempdir()):
-                _fetch_from_leader(shard, leaders, path, seen)
+                _fetch_from_leader(shard, leaders, path, on_progress)
             with open_engine(path, **LAYOUT) as engine:
-                count += _write_shard(Machine(engine), writer, seen, warn, has_libraries=shard == 0)
+                count += _write_shard(Machine(engine), writer, on_progress, warn, has_libraries=shard == 0)
     writer.close()
     return count
 
 
-def _fetch_from_leader(shard: int, leaders: _Leaders, path: Path, seen: Seen) -> None:
+def _fetch_from_leader(shard: int, leaders: _Leaders, path: Path, on_progress: OnProgress) -> None:
     for tries_left in reversed(range(_TRIES)):
         path.mkdir()
         try:
-            _fetch(shard, leaders.find()[shard], path, seen)
+            _fetch(shard, leaders.find()[shard], path, on_progress)
         except ClientError as error:
             if error.code not in _RETRIED or not tries_left:
                 raise
@@ -121,24 +122,26 @@ def _fetch_from_leader(shard: int, leaders: _Leaders, path: Path, seen: Seen) ->
             return
 
 
-def _fetch(shard: int, address: Address, path: Path, seen: Seen) -> None:
+def _fetch(shard: int, address: Address, path: Path, on_progress: OnProgress) -> None:
     with Pipeline(address) as node:
         files = [(name.decode(), size) for name, size in node.call("BACKUP", "BEGIN", str(shard))]
         total, done = sum(size for _, size in files), 0
         for number, (name, size) in enumerate(files):
             with (path / name).open("wb") as file:
-                offsets = range(0, size, _PIECE_BYTES)
-                for start in range(0, len(offsets), _TOGETHER):
-                    asked = [("BACKUP", "READ", number, offset) for offset in offsets[start : start + _TOGETHER]]
+                offsets = range(0, size, _CHUNK_BYTES)
+                for start in range(0, len(offsets), _PIPELINED_CHUNKS):
+                    reads = [
+                        ("BACKUP", "READ", number, offset) for offset in offsets[start : start + _PIPELINED_CHUNKS]
+                    ]
                     began_at = time.monotonic()
-                    done += _Steady(file).write(b"".join(node.checked(asked)))
-                    time.sleep(time.monotonic() - began_at)  # half of the time is for others
-                    seen(done, _FETCHED_PART * total)
+                    done += _SyncedWriter(file).write(b"".join(node.checked(reads)))
+                    time.sleep(time.monotonic() - began_at)  # leave the node idle half of the time
+                    on_progress(done, _PROGRESS_SCALE * total)
         node.call("BACKUP", "END")
 
 
 def _write_shard(
-    machine: Machine, writer: Writer, seen: Seen, warn: Callable[[str], None], *, has_libraries: bool
+    machine: Machine, writer: Writer, on_progress: OnProgress, warn: Callable[[str], None], *, has_libraries: bool
 ) -> int:
     context, count = Context(), 0
     context.scripts = machine.scripts
@@ -161,7 +164,7 @@ def _write_shard(
                 )
             count += 1
             if count % 1000 == 0:
-                seen(total + 2 * count, _FETCHED_PART * total)
+                on_progress(total + 2 * count, _PROGRESS_SCALE * total)
     return count
 
 

@@ -1,7 +1,7 @@
 """Compares the keys of two servers.
 
-Only what a master replicates is compared: not the encoding of a value, and of a stream's consumer groups neither the
-read counter, nor delivery times and counts, nor consumers without pending entries.
+Only replicated state is compared. That excludes the encoding of a value and, in a stream's consumer groups, the read
+counter, delivery times and counts, and consumers without pending entries.
 """
 
 from __future__ import annotations
@@ -15,41 +15,45 @@ from typing import Any, Final
 import hiredis
 
 from respkv.admin.client import ClientError, parse_info
-from respkv.admin.transfer.copying import Seen
+from respkv.admin.transfer.copying import OnProgress
 from respkv.admin.transfer.large import ask_both, is_same_value
 from respkv.admin.transfer.pipeline import Pipeline, checked
 from respkv.keyspace import hyperloglog, rdb
 from respkv.keyspace.collections.streams import GROUP, PENDING, Pending
 from respkv.keyspace.values import SET, STREAM, STRING
 
-_SCANNED: Final = 1000
-_TOGETHER_BYTES: Final = 16 << 20
+_SCAN_COUNT: Final = 1000
+_BATCH_BYTES: Final = 16 << 20
 _LARGE_BYTES: Final = 1 << 20
-_ABSENT: Final = (None, b"none")  # as DUMP and TYPE say it
+_ABSENT: Final = (None, b"none")  # the replies of DUMP and TYPE for a missing key
 _VALUE_BYTES_MAX: Final = 1 << 62
 _TTL_SLACK_MS: Final = 5000
 
 
 def databases(source: Pipeline) -> dict[int, int]:
-    """How many keys there are in each that has some."""
+    """Returns the number of keys in each non-empty database."""
     found = parse_info(source.text("INFO", "keyspace"))
     pairs = {int(name[2:]): text for name, text in found.items() if name.startswith("db")}
     return {number: int(text.partition(",")[0].partition("=")[2]) for number, text in pairs.items()}
 
 
 def keys_of(server: Pipeline) -> Iterator[list[bytes]]:
-    """Names of keys of the chosen database, some at a time."""
+    """Yields the keys of the selected database in batches."""
     cursor = b"0"
     while True:
-        cursor, names = server.ask([("SCAN", cursor, "COUNT", _SCANNED)])[0]
+        cursor, names = server.ask([("SCAN", cursor, "COUNT", _SCAN_COUNT)])[0]
         yield list(dict.fromkeys(names))
         if cursor == b"0":
             return
 
 
-def differences(sources: Sequence[Pipeline], target: Pipeline, seen: Seen) -> Iterator[tuple[int, bytes, str]]:
-    """Database, key and what is different, of keys that are not alike at the target and at the sources: a server, or
-    all masters of a Redis Cluster. Raises ClientError."""
+def differences(
+    sources: Sequence[Pipeline], target: Pipeline, on_progress: OnProgress
+) -> Iterator[tuple[int, bytes, str]]:
+    """Yields `(database, key, reason)` for each key that differs between the sources and the target.
+
+    `sources` is one server, or all masters of a Redis Cluster. Raises ClientError.
+    """
     counts, done = [databases(source) for source in sources], 0
     total = sum(sum(each.values()) for each in counts)
     for database in sorted(databases(target).keys() | {number for each in counts for number in each}):
@@ -58,45 +62,45 @@ def differences(sources: Sequence[Pipeline], target: Pipeline, seen: Seen) -> It
         for source in holding:  # the others may not even have this database
             source.call("SELECT", str(database))
             for names in keys_of(source):
-                for part, large in _parts(source, names):
+                for batch, large in _batches(source, names):
                     # A key may expire between the two reads, so a difference counts only if it is seen twice.
-                    suspects = [name for name, _ in _different(source, target, part, large=large)]
+                    suspects = [name for name, _ in _different(source, target, batch, large=large)]
                     for name, reason in _different(source, target, suspects, large=large):
                         yield database, name, reason
-                    done += len(part)
-                    seen(done, total)
+                    done += len(batch)
+                    on_progress(done, total)
         for names in keys_of(target):
             missing = names
             for source in holding:
-                missing = [name for name, is_there in _exist(source, missing) if not is_there]
-            for name, is_there in _exist(target, missing):
-                if is_there:
+                missing = [name for name, exists in _exist(source, missing) if not exists]
+            for name, exists in _exist(target, missing):
+                if exists:
                     yield database, name, "only at the target"
 
 
 def _exist(server: Pipeline, names: list[bytes]) -> Iterator[tuple[bytes, bool]]:
-    """Each name, and whether the server has it. A master of a cluster has none of another's."""
+    """Yields each key with whether the server has it. A redirected key counts as missing."""
     for name, reply in zip(names, server.ask([("EXISTS", name) for name in names]), strict=True):
         is_elsewhere = isinstance(reply, hiredis.ReplyError) and str(reply).startswith(("MOVED ", "ASK "))
         yield name, not is_elsewhere and bool(checked(reply))
 
 
-def _parts(server: Pipeline, names: list[bytes]) -> Iterator[tuple[list[bytes], bool]]:
-    """The names, those together whose values are not too large to be in memory at once; large ones alone, with True."""
-    part: list[bytes] = []
-    part_bytes = 0
+def _batches(server: Pipeline, names: list[bytes]) -> Iterator[tuple[list[bytes], bool]]:
+    """Yields `(keys, is_large)`: batches whose values fit in memory together, and each large key alone."""
+    batch: list[bytes] = []
+    batch_bytes = 0
     for name, size in zip(names, server.ask([("MEMORY", "USAGE", name) for name in names]), strict=True):
-        value_bytes = size if isinstance(size, int) else 0  # the key is gone, or this is refused
+        value_bytes = size if isinstance(size, int) else 0  # the key is gone, or the command was denied
         if value_bytes > _LARGE_BYTES:
             yield [name], True
             continue
-        if part and part_bytes + value_bytes > _TOGETHER_BYTES:
-            yield part, False
-            part, part_bytes = [], 0
-        part.append(name)
-        part_bytes += value_bytes
-    if part:
-        yield part, False
+        if batch and batch_bytes + value_bytes > _BATCH_BYTES:
+            yield batch, False
+            batch, batch_bytes = [], 0
+        batch.append(name)
+        batch_bytes += value_bytes
+    if batch:
+        yield batch, False
 
 
 def _different(source: Pipeline, target: Pipeline, names: list[bytes], *, large: bool) -> Iterator[tuple[bytes, str]]:
@@ -109,9 +113,9 @@ def _different(source: Pipeline, target: Pipeline, names: list[bytes], *, large:
             if their_value != our_value:
                 yield name, "only at the source" if our_value in _ABSENT else "only at the target"
         elif not is_same(name, their_value, our_value):
-            yield name, "another value"
+            yield name, "different value"
         elif (their_ttl < 0) != (our_ttl < 0) or abs(their_ttl - our_ttl) > _TTL_SLACK_MS:
-            yield name, "another expiry"
+            yield name, "different expiry"
 
 
 def _is_same_dump(name: bytes, theirs: bytes, ours: bytes) -> bool:

@@ -1,9 +1,9 @@
-"""RDB files: what SAVE of Redis and Valkey writes, and what a replica gets first.
+"""Reads and writes RDB files, which Redis and Valkey produce for SAVE and for a replica's initial sync.
 
-`REDIS` and four digits of the version (since Valkey 9 `VALKEY` and three); then items, each with an opcode before it;
-and the CRC-64 of all, 0 if there is none. A key is the code of its value, the key as a string, and the value
-(`respkv.keyspace.rdb`); opcodes before it tell when it expires. So the value and its code are what DUMP answers,
-without the footer.
+A file starts with `REDIS` and a four-digit version (since Valkey 9, `VALKEY` and three digits). Items follow, each
+starting with an opcode, and then a CRC-64 of the whole file, or 0 for no checksum. A key consists of its type code, its
+name and its value (see `respkv.keyspace.rdb`); preceding opcodes give its expiry. The type code and the value together
+equal a DUMP payload without its footer.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from respkv.keyspace.rdb.values import skip_value
 
 MAGIC: Final = b"REDIS"
 _MAGICS: Final = {MAGIC: 4, b"VALKEY": 3}
-"""What files begin with, and how many digits follow."""
+"""Each magic string, with the number of version digits that follow it."""
 HEAD_BYTES: Final = 9
 FOOTER_BYTES: Final = 8
 _CRC_SINCE: Final = 5
 _ANY_SIZE: Final = 1 << 62
-_PIECE_BYTES: Final = 4 << 20
+_CHUNK_BYTES: Final = 4 << 20
 
 _SLOT_INFO, _LIBRARY, _MODULE, _IDLE, _FREQUENCY, _AUX, _SIZES, _EXPIRE_MS, _EXPIRE_S, _DATABASE, _END = (
     0xF4, 0xF5, 0xF7, 0xF8, 0xF9, 0xFA, 0xFB, 0xFC, 0xFD, 0xFE, 0xFF
@@ -35,59 +35,59 @@ _MS: Final = struct.Struct("<Q")
 
 
 class FileError(Exception):
-    """It is no RDB file, or is damaged, or has what respkv cannot hold."""
+    """The file is not an RDB file, is corrupt, or contains data that respkv does not support."""
 
 
-class Place(NamedTuple):
-    """Where an item begins: the byte, and the database that it belongs to."""
+class Position(NamedTuple):
+    """The byte offset at which an item starts, and the database that it belongs to."""
 
     at: int = HEAD_BYTES
     database: int = 0
 
 
 class Key(NamedTuple):
-    """`payload` is for RESTORE. `expire_ms`: Unix time, 0 if never."""
+    """A key in an RDB file. `payload` is the argument of RESTORE; `expire_ms` is a Unix time, or 0 for no expiry."""
 
-    place: Place
+    position: Position
     name: bytes
     expire_ms: int
     payload: bytes
 
 
 class Library(NamedTuple):
-    """`payload` is for FUNCTION RESTORE."""
+    """A function library in an RDB file. `payload` is the argument of FUNCTION RESTORE."""
 
-    place: Place
+    position: Position
     payload: bytes
 
 
 def version_of(data: bytes | mmap) -> int:
-    """Raises FileError."""
+    """Returns the RDB version in the file's header. Raises FileError."""
     head = data[:HEAD_BYTES]
     for magic, digits in _MAGICS.items():
         number = head.removeprefix(magic)
         if len(number) == digits and number.isdigit():
             return int(number)
-    raise FileError("this is no RDB file")
+    raise FileError("not an RDB file")
 
 
-def check(data: bytes | mmap, seen: Callable[[int], None] = lambda _end: None) -> None:
-    """Compares the checksum, if there is one; `seen` hears how far it has come. Raises FileError."""
+def check(data: bytes | mmap, on_progress: Callable[[int], None] = lambda _end: None) -> None:
+    """Verifies the checksum, if the file has one, and reports each offset to `on_progress`. Raises FileError."""
     if version_of(data) < _CRC_SINCE:
         return
     end, found = len(data) - FOOTER_BYTES, 0
-    for start in range(0, end, _PIECE_BYTES):
-        found = rdb.crc64(data[start : min(end, start + _PIECE_BYTES)], found)
-        seen(start)
+    for start in range(0, end, _CHUNK_BYTES):
+        found = rdb.crc64(data[start : min(end, start + _CHUNK_BYTES)], found)
+        on_progress(start)
     if data[end - 1] != _END or int.from_bytes(data[end:], "little") not in (0, found):
-        raise FileError("the checksum is wrong: the file is damaged or cut off")
+        raise FileError("checksum mismatch: the file is corrupt or truncated")
 
 
-def read(data: bytes | mmap, first: Place = Place()) -> Iterator[Key | Library]:  # noqa: B008 - it never changes
-    """What is in it from `first` on, in order. Raises FileError."""
+def read(data: bytes | mmap, first: Position = Position()) -> Iterator[Key | Library]:  # noqa: B008 - it never changes
+    """Yields the file's keys and libraries in order, starting at `first`. Raises FileError."""
     version = version_of(data)
     source = Reader(data, first.at, len(data), version=version, room_bytes=_ANY_SIZE)
-    place, expire_ms, name = first, 0, b""
+    position, expire_ms, name = first, 0, b""
     try:
         while True:
             opcode = source.take(1)[0]
@@ -95,14 +95,14 @@ def read(data: bytes | mmap, first: Place = Place()) -> Iterator[Key | Library]:
                 return
             if opcode == _DATABASE:
                 database = source.length()
-                place = Place(source.at, database)
+                position = Position(source.at, database)
             elif opcode == _EXPIRE_MS:
                 expire_ms = _MS.unpack(source.take(8))[0]
             elif opcode == _EXPIRE_S:
                 expire_ms = int.from_bytes(source.take(4), "little") * 1000
             elif opcode == _LIBRARY:
-                yield Library(place, rdb.dump_libraries([source.string()]))
-                place = place._replace(at=source.at)
+                yield Library(position, rdb.dump_libraries([source.string()]))
+                position = position._replace(at=source.at)
             elif opcode >= _SLOT_INFO:
                 _skip(opcode, source)
             else:
@@ -110,11 +110,11 @@ def read(data: bytes | mmap, first: Place = Place()) -> Iterator[Key | Library]:
                 start = source.at
                 skip_value(opcode, source)
                 payload = rdb.with_footer([bytes((opcode,)), data[start : source.at]], version)
-                yield Key(place, name, expire_ms, payload)
-                place, expire_ms = place._replace(at=source.at), 0
+                yield Key(position, name, expire_ms, payload)
+                position, expire_ms = position._replace(at=source.at), 0
     except rdb.BadFormat:
-        where = f" (behind key {name.decode(errors='replace')!r})" if name else ""
-        raise FileError(f"cannot read what stands at byte {source.at}{where}") from None
+        where = f" (after key {name.decode(errors='replace')!r})" if name else ""
+        raise FileError(f"cannot parse the data at byte {source.at}{where}") from None
 
 
 def stream_database(snapshot: IO[bytes]) -> int:
@@ -130,7 +130,7 @@ def stream_database(snapshot: IO[bytes]) -> int:
 
 
 def _skip(opcode: int, source: Reader) -> None:
-    """What says nothing about a key's contents."""
+    """Skips a metadata item, which does not affect any key's value."""
     if opcode == _AUX:
         source.string()
         source.string()
@@ -145,7 +145,7 @@ def _skip(opcode: int, source: Reader) -> None:
     elif opcode == _FREQUENCY:
         source.take(1)
     elif opcode == _MODULE:
-        source.length()  # which one
+        source.length()  # the module id
         while (kind := source.length()) != _MODULE_END:
             if kind in _MODULE_NUMBERS:
                 source.length()
@@ -160,15 +160,16 @@ def _skip(opcode: int, source: Reader) -> None:
 
 
 class Output(Protocol):
-    """What can be written to."""
+    """A destination for bytes."""
 
     def write(self, data: bytes, /) -> object: ...
 
 
 class Writer:
-    """Writes a file that redis-server loads, from the beginning to the end. `close` completes it.
+    """Writes an RDB file sequentially; `close` completes it.
 
-    It says that it is of Redis 7.0 in any case. What that does not know is found where it stands.
+    The header always declares the version of Redis 7.0. A server that lacks a newer value type fails only when it
+    reaches such a value.
     """
 
     def __init__(self, output: Output) -> None:
@@ -179,7 +180,7 @@ class Writer:
         self._checksum = 0
 
     def add(self, database: int, name: bytes, expire_ms: int, payload: bytes) -> None:
-        """A key as DUMP tells of it."""
+        """Adds a key, given its DUMP payload."""
         parts: list[bytes] = []
         if database != self._database:
             self._database = database
@@ -190,19 +191,19 @@ class Writer:
         self._write(b"".join(parts))
 
     def add_libraries(self, payload: bytes) -> None:
-        """As FUNCTION DUMP tells of them."""
+        """Adds the libraries in a FUNCTION DUMP payload."""
         self._write(payload[: 1 - rdb.OVERHEAD_BYTES])
 
     def _write(self, part: bytes) -> None:
         self._parts.append(part)
         self._parts_bytes += len(part)
-        if self._parts_bytes >= _PIECE_BYTES:
+        if self._parts_bytes >= _CHUNK_BYTES:
             self._flush()
 
     def _flush(self) -> None:
-        piece, self._parts, self._parts_bytes = b"".join(self._parts), [], 0
-        self._checksum = rdb.crc64(piece, self._checksum)
-        self._output.write(piece)
+        chunk, self._parts, self._parts_bytes = b"".join(self._parts), [], 0
+        self._checksum = rdb.crc64(chunk, self._checksum)
+        self._output.write(chunk)
 
     def close(self) -> None:
         self._write(bytes((_END,)))

@@ -28,7 +28,7 @@ from respkv.admin.transfer.protocol import interpreting
 from respkv.admin.transfer.replication import START_AGAIN, Replication, Write
 from respkv.admin.transfer.rewriting import is_replayable, keys_of, other_databases
 from respkv.admin.transfer.source import KeyState, Redirect, is_transient, read_keys, unknown_master
-from respkv.admin.transfer.target import Lost, Target
+from respkv.admin.transfer.target import OutcomeUnknown, Target
 from respkv.cluster.slots import slot_of
 
 _BATCH_WRITES: Final = 4000
@@ -90,7 +90,7 @@ class Following:
 
     def __init__(self, nodes: Sequence[Address], *, master_count: int) -> None:
         self.write_count = 0
-        self.copy_count = 0  # of keys that were copied again
+        self.copy_count = 0  # keys that were copied again
         self.copy_error = ""  # why stale keys cannot be copied at the moment
         self.replays = True  # if False, all keys that are written are copied again
         self._nodes = nodes
@@ -122,11 +122,11 @@ class Following:
         master = self._masters[-1]
         if isinstance(item, Library):
             return self._libraries.setdefault(item.payload, master) is master
-        self._databases.add(item.place.database)
+        self._databases.add(item.position.database)
         if self._holders and not self._holders.accepts(master, item.name):
             self._mark_stale([item.name])
             return False
-        self._deadlines.restored(item.place.database, item.name, item.expire_ms, item.payload)
+        self._deadlines.restored(item.position.database, item.name, item.expire_ms, item.payload)
         return True
 
     def advance(self) -> bool:
@@ -145,7 +145,7 @@ class Following:
 
     def _replay_batch(self, master: _Master) -> None:
         steps: list[_Step] = []
-        start, now_ms = master.replication.given, int(time.time() * 1000)
+        start, now_ms = master.replication.consumed_offset, int(time.time() * 1000)
         for write in master.replication.writes():
             self.write_count += 1
             if write.end > master.copied_until:
@@ -177,13 +177,18 @@ class Following:
         if self._holders:
             deletes = command[0] in (b"DEL", b"UNLINK")
             self._mark_stale([key for key in keys if not self._holders.accepts(master, key, deletes=deletes)])
-        behind = [key for key in keys if master.copied.get(key, -1) < end]
-        if len(behind) == len(keys) and self.replays and is_replayable(command) and self._stale.keys().isdisjoint(keys):
+        uncopied = [key for key in keys if master.copied.get(key, -1) < end]
+        if (
+            len(uncopied) == len(keys)
+            and self.replays
+            and is_replayable(command)
+            and self._stale.keys().isdisjoint(keys)
+        ):
             safe_until_ms = self._deadlines.safe_until(database, command, keys)
             if safe_until_ms > now_ms:
                 self._deadlines.record(database, command, keys, now_ms)
                 return _Step(write, keys, safe_until_ms)
-        self._mark_stale(behind)
+        self._mark_stale(uncopied)
         return None
 
     def _execute(self, steps: list[_Step]) -> None:
@@ -196,7 +201,7 @@ class Following:
                 target.add(step.write.database, step.write.command, step, may_fail=True)
             target.flush()
             now_ms = target.now_ms() if any(step.safe_until_ms < NEVER for step in steps) else 0
-        except Lost:
+        except OutcomeUnknown:
             target.reconnect()
             self._mark_stale(key for step in steps for key in step.keys)
             return
@@ -221,7 +226,7 @@ class Following:
                 self._target.add(write.database, write.command, None, may_fail=is_deletion)
                 self._target.flush()
                 return
-            except Lost:
+            except OutcomeUnknown:
                 if name not in (*_FLUSHING, b"FUNCTION"):
                     shown = name.decode(errors="replace")
                     raise ClientError(f"it is unknown whether the target executed {shown}; {START_AGAIN}") from None
@@ -246,7 +251,7 @@ class Following:
                     for command in commands:
                         self._target.add(database, command, None)
             self._target.flush()
-        except Lost:
+        except OutcomeUnknown:
             self._target.reconnect()
             return
         for key, (master, state) in states.items():

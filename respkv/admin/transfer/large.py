@@ -1,6 +1,6 @@
-"""Compares a large value of two servers piece by piece.
+"""Compares a large value on two servers in chunks.
 
-A DUMP of it would hold up those who write, and is not answered at all if it takes too long.
+A DUMP of such a value would block writers, and fails if it takes too long.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ Command = Sequence[Any]
 
 
 def ask_both(source: Pipeline, target: Pipeline, commands: Sequence[Command]) -> tuple[list[Any], list[Any]]:
-    """The replies of the two, which work at the same time."""
+    """Sends the commands to both servers concurrently, and returns the replies of each."""
     for server in (source, target):
         server.send_all(commands)
     return source.replies(len(commands)), target.replies(len(commands))
 
 
 def is_same_value(source: Pipeline, target: Pipeline, name: bytes, their_kind: bytes, kind: bytes) -> bool:
-    """Whether both have the same value; `their_kind` and `kind` are what TYPE tells. Raises ClientError."""
+    """Whether both servers have the same value, given their replies to TYPE. Raises ClientError."""
     if their_kind != kind:
         return False
     lengths, others = ask_both(source, target, [(_LENGTHS[kind], name)])
@@ -46,13 +46,13 @@ def is_same_value(source: Pipeline, target: Pipeline, name: bytes, their_kind: b
         case b"set" | b"hash":
             return all(_has(target, name, kind, items, source) for items in _scanned(source, name, kind))
         case b"stream":
-            return _is_stream_alike(source, target, name)
+            return _is_same_stream(source, target, name)
     size = _STRING_BYTES if kind == b"string" else _ITEMS
     ranges = ((start, start + size - 1) for start in range(0, length, size))
-    return all(_is_range_alike(source, target, name, kind, each) for each in ranges)
+    return all(_is_same_range(source, target, name, kind, each) for each in ranges)
 
 
-def _is_range_alike(source: Pipeline, target: Pipeline, name: bytes, kind: bytes, ends: tuple[int, int]) -> bool:
+def _is_same_range(source: Pipeline, target: Pipeline, name: bytes, kind: bytes, ends: tuple[int, int]) -> bool:
     if kind == b"zset":
         theirs, ours = ask_both(source, target, [("ZRANGE", name, *ends, "WITHSCORES")])
         return _scores(checked(theirs[0])) == _scores(checked(ours[0]))
@@ -61,12 +61,12 @@ def _is_range_alike(source: Pipeline, target: Pipeline, name: bytes, kind: bytes
 
 
 def _scores(words: list[bytes]) -> list[tuple[bytes, float]]:
-    """Servers do not write all numbers in the same way."""
+    """Parses a WITHSCORES reply, because servers format the same number differently."""
     return list(zip(words[::2], map(float, words[1::2]), strict=True))
 
 
 def _scanned(server: Pipeline, name: bytes, kind: bytes) -> Iterator[list[bytes]]:
-    """The members of a set, or fields and values of a hash in turn."""
+    """Yields batches of a set's members, or of a hash's alternating fields and values."""
     cursor = b"0"
     while True:
         command = "SSCAN" if kind == b"set" else "HSCAN"
@@ -88,12 +88,12 @@ def _has(target: Pipeline, name: bytes, kind: bytes, items: list[bytes], source:
 
 
 def _expiries(reply: Any, count: int) -> Any:
-    """Where the command is unknown none expires."""
+    """Returns the field expiries in an HPEXPIRETIME reply. On a server without that command, no field expires."""
     is_unknown = isinstance(reply, hiredis.ReplyError) and "unknown command" in str(reply)
     return [-1] * count if is_unknown else checked(reply)
 
 
-def _is_stream_alike(source: Pipeline, target: Pipeline, name: bytes) -> bool:
+def _is_same_stream(source: Pipeline, target: Pipeline, name: bytes) -> bool:
     theirs, ours = ask_both(source, target, [("XINFO", "STREAM", name), ("XINFO", "GROUPS", name)])
     if _last_id(checked(theirs[0])) != _last_id(checked(ours[0])):
         return False
@@ -112,7 +112,7 @@ def _is_stream_alike(source: Pipeline, target: Pipeline, name: bytes) -> bool:
             return False
         if len(entries) < _ITEMS:
             return True
-        start = entries[-1][0]  # which comes again, as "(" is known since 6.2 only
+        start = entries[-1][0]  # inclusive, because exclusive ranges need Redis 6.2
 
 
 def _last_id(words: list[Any]) -> Any:

@@ -1,6 +1,6 @@
-"""A key as commands of which none takes long: RESTORE, and for a large value others that complete it.
+"""Restores a key with short commands: RESTORE, followed for a large value by commands that add the rest.
 
-What names a whole large collection holds up writes to its shard, and is not answered at all if it takes too long.
+One command for a whole large collection would block writes to its shard, and fails if it takes too long.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from respkv.keyspace.values import HASH, LIST, SET, SORTED_SET, STREAM, STRING
 
 _LARGE_BYTES: Final = 256 << 10
 _COPY_MS_MAX: Final = 3_600_000
-_WORDS: Final = 1000
+_ARGUMENTS_MAX: Final = 1000
 _VALUE_BYTES_MAX: Final = 1 << 62
 _ADDING: Final = {LIST: "RPUSH", SET: "SADD", HASH: "HSET", SORTED_SET: "ZADD"}
 
@@ -23,13 +23,13 @@ Command = Sequence[Any]
 
 
 def restoring(name: bytes, expire_ms: int, payload: bytes, *, replaces: bool) -> Iterator[Command]:
-    """`payload` is what DUMP tells. `expire_ms`: Unix time, 0 if never."""
+    """Yields the commands that restore a DUMP `payload`. `expire_ms` is a Unix time, or 0 for no expiry."""
     options = ("REPLACE",) if replaces else ()
     if len(payload) < _LARGE_BYTES:
         yield "RESTORE", name, expire_ms, payload, "ABSTTL", *options
         return
     try:
-        first, rest = _divided(name, rdb.load(payload, _VALUE_BYTES_MAX))
+        first, rest = _split_value(name, rdb.load(payload, _VALUE_BYTES_MAX))
     except (rdb.BadFormat, rdb.BadChecksum):
         raise FileError(f"cannot read the value of key {name!r}: it is corrupt or of an unsupported type") from None
     # The key must not expire while it is incomplete, nor stay for ever if the copy is interrupted.
@@ -40,11 +40,11 @@ def restoring(name: bytes, expire_ms: int, payload: bytes, *, replaces: bool) ->
         yield "PEXPIREAT", name, expire_ms
 
 
-def _divided(name: bytes, value: rdb.Value) -> tuple[bytes, Iterator[Command]]:
-    """A payload with a little of the value, and what adds the rest."""
+def _split_value(name: bytes, value: rdb.Value) -> tuple[bytes, Iterator[Command]]:
+    """Returns a payload with the start of the value, and the commands that add the rest."""
     kind, content = value.type, value.content
     if kind == STRING:
-        return rdb.dump(STRING, b""), iter([("SET", name, content)])  # a plain SET goes in pieces
+        return rdb.dump(STRING, b""), iter([("SET", name, content)])  # a plain SET is replicated in chunks
     if kind == STREAM:
         (last_id, *numbers), entries, rows = content
         head = [entries[0][0] if entries else last_id, *numbers]
@@ -62,7 +62,7 @@ def _rest(name: bytes, adding: str, rows: Iterable[Sequence[Any]], expiries: dic
     for row in rows:
         words += row
         size += len(row[-1])
-        if len(words) >= _WORDS or size >= _LARGE_BYTES:
+        if len(words) >= _ARGUMENTS_MAX or size >= _LARGE_BYTES:
             yield adding, name, *words
             words, size = [], 0
     if words:

@@ -1,4 +1,4 @@
-"""Many commands to one server without waiting for each: what copies and compares whole databases."""
+"""A pipelining client, for copying and comparing whole databases."""
 
 from __future__ import annotations
 
@@ -11,47 +11,47 @@ import hiredis
 from respkv.admin.client import READ_BYTES, Address, Client, ClientError
 
 TIMEOUT_S: Final = 60.0
-PASSING: Final = frozenset(("TIMEOUT", "CLUSTERDOWN", "LOADING"))
-"""Errors that a cluster answers while it has lost a node."""
+TRANSIENT_CODES: Final = frozenset(("TIMEOUT", "CLUSTERDOWN", "LOADING"))
+"""The error codes that a cluster returns during a failover."""
 _TRIES: Final = 10
 _RETRY_S: Final = 1.0
 
 
 def checked(reply: Any) -> Any:
-    """Raises ClientError for an error."""
+    """Returns `reply`, or raises ClientError if it is an error reply."""
     if isinstance(reply, hiredis.ReplyError):
         raise ClientError(str(reply), str(reply).split(" ", 1)[0])
     return reply
 
 
 class Pipeline(Client):
-    """Raises ClientError from every method."""
+    """A connection that sends many commands before reading their replies. Every method may raise ClientError."""
 
     def __init__(self, address: Address) -> None:
         super().__init__(address, TIMEOUT_S)
 
     def ask(self, commands: Sequence[Sequence[Any]]) -> list[Any]:
-        """The replies to all of them; errors are `hiredis.ReplyError`."""
+        """Sends the commands and returns their replies. Error replies are returned as `hiredis.ReplyError`."""
         self.send_all(commands)
         return self.replies(len(commands))
 
     def checked(self, commands: Sequence[Sequence[Any]]) -> list[Any]:
-        """`ask`, which raises ClientError for an error."""
+        """Sends the commands and returns their replies. An error reply raises ClientError."""
         return [checked(reply) for reply in self.ask(commands)]
 
     def send_all(self, commands: Sequence[Sequence[Any]]) -> None:
-        """Their `replies` are taken later."""
+        """Sends the commands without waiting; read their results with `replies`."""
         self.send(b"".join([hiredis.pack_command(tuple(command)) for command in commands]))
 
     def send(self, data: bytes) -> None:
-        """The same with commands that are packed already."""
+        """Sends commands that are already encoded, without waiting."""
         try:
             self._socket.sendall(data)
         except OSError as error:
             raise ClientError(f"no answer: {error.strerror or error}") from None
 
     def replies(self, count: int) -> list[Any]:
-        """The next ones."""
+        """Reads the next `count` replies."""
         found: list[Any] = []
         try:
             while len(found) < count:
@@ -70,26 +70,26 @@ class Pipeline(Client):
 
 
 class ReadingPipeline(Pipeline):
-    """For commands that change nothing: what a cluster does not answer while it has lost a node is asked again."""
+    """A pipeline for read-only commands, which it retries if they fail during a failover."""
 
-    _asked: Sequence[Sequence[Any]] = ()
+    _sent: Sequence[Sequence[Any]] = ()
 
     def send_all(self, commands: Sequence[Sequence[Any]]) -> None:
-        self._asked = commands
+        self._sent = commands
         super().send_all(commands)
 
     def replies(self, count: int) -> list[Any]:
-        """To all that was sent."""
+        """Reads the replies to the last `send_all`; `count` must be the number of its commands."""
         found = super().replies(count)
         for at in range(count):
             tries_left = _TRIES
-            while tries_left and _is_passing(found[at]):
+            while tries_left and _is_transient(found[at]):
                 tries_left -= 1
                 time.sleep(_RETRY_S)
-                super().send_all([self._asked[at]])
+                super().send_all([self._sent[at]])
                 found[at] = super().replies(1)[0]
         return found
 
 
-def _is_passing(reply: Any) -> bool:
-    return isinstance(reply, hiredis.ReplyError) and str(reply).split(" ", 1)[0] in PASSING
+def _is_transient(reply: Any) -> bool:
+    return isinstance(reply, hiredis.ReplyError) and str(reply).split(" ", 1)[0] in TRANSIENT_CODES

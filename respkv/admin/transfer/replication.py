@@ -34,16 +34,16 @@ from respkv.fileio.disk import naming
 TIMEOUT_S: Final = 60.0
 _ACK_EVERY_S: Final = 1.0
 _RETRY_S: Final = 1.0
-_VERSION: Final = "9.1.0"  # of the Valkey whose files are understood
-_KEPT_BYTES: Final = 64 << 20  # of writes that were used, before their file is emptied
+_VERSION: Final = "9.1.0"  # the Valkey version whose RDB files can be read
+_TRUNCATE_BYTES: Final = 64 << 20  # consumed bytes after which the stream's file is truncated
 
-START_AGAIN: Final = "begin again with an empty target"
-_KEPT_TOO_LITTLE: Final = (
-    f"the link broke, and the old server has not kept all that it wrote since (repl-backlog-size); {START_AGAIN}"
+START_AGAIN: Final = "start again with an empty target"
+_BACKLOG_OVERRUN: Final = (
+    f"the link broke and the source's backlog no longer has the missed writes (repl-backlog-size); {START_AGAIN}"
 )
 _RESTARTED: Final = (
-    f"the old server was restarted, and cannot tell what it wrote since; {START_AGAIN}, "
-    "or use the target if the old server has lost data: it has the writes that were received"
+    f"the source was restarted and cannot resume replication; {START_AGAIN}, or use the target if the source has "
+    "lost data: it has the writes that were received"
 )
 
 
@@ -56,14 +56,14 @@ class Write(NamedTuple):
 
 
 class _Link(Client):
-    """To the other server, in bytes."""
+    """A byte-level replication connection to the source."""
 
     def __init__(self, address: Address) -> None:
         super().__init__(address, TIMEOUT_S)
         self._data = b""
 
     def line(self) -> bytes:
-        """The next one that is not empty: such are sent while the file is being made."""
+        """Returns the next non-empty line. A master sends empty lines as keepalives while it creates a snapshot."""
         while True:
             line, end, rest = self._data.partition(b"\n")
             if end:
@@ -75,17 +75,17 @@ class _Link(Client):
             else:
                 self._data += self._receive()
 
-    def some(self, most: int) -> bytes:
-        """The next bytes, up to so many."""
+    def read(self, limit: int) -> bytes:
+        """Returns the next bytes, at most `limit` of them."""
         data = self._data or self._receive()
-        self._data = data[most:]
-        return data[:most]
+        self._data = data[limit:]
+        return data[:limit]
 
-    def within(self, seconds: float) -> bytes:
-        """The next bytes; none if nothing comes for so long."""
+    def poll(self, seconds: float) -> bytes:
+        """Returns the next bytes, or b"" if none arrive within `seconds`."""
         self._socket.settimeout(seconds)
         try:
-            return self.some(READ_BYTES)
+            return self.read(READ_BYTES)
         except ClientError as error:
             if isinstance(error.__cause__, TimeoutError):
                 return b""
@@ -103,7 +103,7 @@ class _Link(Client):
     def begin(self, replication: bytes, offset: int) -> Resync:
         """Requests the stream from `offset` on. Raises ClientError."""
         self.call("REPLCONF", "capa", "eof", "capa", "psync2")
-        with suppress(ClientError):  # Redis does not ask for it
+        with suppress(ClientError):  # only Valkey knows this option
             self.call("REPLCONF", "version", _VERSION)
         self.send("PSYNC", replication, b"%d" % offset)
         answer = self.line()
@@ -120,23 +120,23 @@ class _Link(Client):
 
 
 class Replication:
-    """Of the server at `address`. `snapshot` is the RDB file; `writes` come behind it.
+    """Replicates the server at `address`. `snapshot` is its RDB file, and `writes` yields the writes after it.
 
     Raises:
-        ClientError: it cannot be reached, or does not take replicas.
-        OSError: the temporary directory has no room.
+        ClientError: the server is unreachable or does not accept replicas.
+        OSError: the temporary directory is full.
     """
 
     def __init__(self, address: Address) -> None:
         self.address = address
-        self.failure = ""  # why nothing more will come
+        self.failure = ""  # why the stream has ended permanently
         self._link = _Link(address)
         self.id, offset = self._link.begin(b"?", -1)
         if offset is None:
             raise BadReplication("no snapshot", b"+CONTINUE")
         self._offset = offset
-        self.given = self._offset  # the offset up to which `writes` has yielded the stream
-        self.snapshot: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - it lasts as long as this
+        self.consumed_offset = self._offset  # the offset up to which `writes` has yielded the stream
+        self.snapshot: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - outlives this call
         try:
             with naming(tempfile.gettempdir()):
                 self._receive_snapshot()
@@ -144,9 +144,9 @@ class Replication:
             raise ClientError(f"{address} has not sent all of its data: {error}; {START_AGAIN}") from None
         self._database = stream_database(self.snapshot)
         self._reader = CommandStream()
-        self._taken = 0  # bytes of the stream's file that the reader has
+        self._taken = 0  # bytes of the stream's file that were fed to the reader
         self._stream: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115
-        self._changing = threading.Lock()  # of the stream, and how much has come
+        self._lock = threading.Lock()  # guards the stream's file and its offsets
         self._received = 0
         self._has_ended = False
         threading.Thread(target=self._follow, daemon=True).start()
@@ -156,40 +156,43 @@ class Replication:
         if isinstance(header, int):
             left = header
             while left:
-                data = self._link.some(left)
+                data = self._link.read(left)
                 left -= len(data)
                 self.snapshot.write(data)
             self.snapshot.flush()
             return
         mark, tail = header, b""
-        while tail != mark:  # nothing comes behind it before the first ACK
-            data = self._link.some(READ_BYTES)
+        while tail != mark:  # the master sends nothing after the mark until the first ACK
+            data = self._link.read(READ_BYTES)
             self.snapshot.write(data)
             tail = (tail + data)[-MARK_BYTES:]
         self.snapshot.truncate(self.snapshot.tell() - MARK_BYTES)
         self.snapshot.flush()
 
     def _follow(self) -> None:
-        """In a thread: keeps what comes, and says how much that is. A server that is still busy with the snapshot does
-        not hear it, and sends nothing before it has: so it is said again and again."""
-        told_at, heard_at = 0.0, time.monotonic()
+        """Runs in a thread: appends the stream to its file and acknowledges the received offset.
+
+        The ACK is repeated, because a master that is still busy with the snapshot misses it and sends nothing until it
+        gets one.
+        """
+        acked_at, received_at = 0.0, time.monotonic()
         while not self._has_ended:
             try:
-                if time.monotonic() - told_at >= _ACK_EVERY_S:
-                    told_at = time.monotonic()
-                    self._link.send("REPLCONF", "ACK", b"%d" % self._end())
-                data = self._link.within(_ACK_EVERY_S)
-                if not data and time.monotonic() - heard_at >= TIMEOUT_S:
+                if time.monotonic() - acked_at >= _ACK_EVERY_S:
+                    acked_at = time.monotonic()
+                    self._link.send("REPLCONF", "ACK", b"%d" % self._received_offset())
+                data = self._link.poll(_ACK_EVERY_S)
+                if not data and time.monotonic() - received_at >= TIMEOUT_S:
                     raise ClientError("no answer")
             except ClientError:
                 if not self._has_ended:
                     self._reconnect()
-                    heard_at = time.monotonic()
+                    received_at = time.monotonic()
                 continue
             if not data:
                 continue
-            heard_at = time.monotonic()
-            with self._changing:
+            received_at = time.monotonic()
+            with self._lock:
                 try:
                     self._stream.write(data)
                     self._stream.flush()
@@ -198,17 +201,19 @@ class Replication:
                     return
                 self._received += len(data)
 
-    def _end(self) -> int:
-        """Of what has come, as the other server counts."""
-        with self._changing:
+    def _received_offset(self) -> int:
+        """Returns the source's replication offset up to which the stream has been received."""
+        with self._lock:
             return self._offset + self._received
 
     def _fail(self, reason: str) -> None:
         self.failure, self._has_ended = reason, True
 
     def _reconnect(self) -> None:
-        """Goes on where the link broke, as soon as the server is back. At once: a busy server soon overwrites what it
-        keeps."""
+        """Resumes the stream as soon as the source is reachable.
+
+        The first attempt is immediate, because a busy source soon overwrites its backlog.
+        """
         wait_s = 0.0
         while not self._has_ended:
             self._link.close()
@@ -216,19 +221,19 @@ class Replication:
             wait_s = _RETRY_S
             try:
                 self._link = _Link(self.address)
-                resync = self._link.begin(self.id, self._end() + 1)
+                resync = self._link.begin(self.id, self._received_offset() + 1)
             except BadReplication as error:
                 self._fail(str(error))
                 return
             except ClientError:
                 continue
             if resync.offset is None:
-                self.id = resync.id or self.id  # a new one after a restart
+                self.id = resync.id or self.id  # the id changes when the source restarts
             else:
-                self._fail(_KEPT_TOO_LITTLE if resync.id == self.id else _RESTARTED)
+                self._fail(_BACKLOG_OVERRUN if resync.id == self.id else _RESTARTED)
             return
 
-    def written(self) -> int:
+    def source_offset(self) -> int:
         """The server's current replication offset. Raises ClientError, also if that offset belongs to another history
         than the one that is followed."""
         with Client(self.address, TIMEOUT_S) as client:
@@ -238,28 +243,30 @@ class Replication:
         return int(info["master_repl_offset"])
 
     def writes(self) -> Iterator[Write]:
-        """Yields the writes that were received and not yet yielded. Raises ClientError, before it yields any, if the
-        stream has ended for good."""
-        failure, start = self.failure, self.given
+        """Yields the writes that were received and not yet yielded.
+
+        Raises ClientError if the stream has ended permanently and no writes remain.
+        """
+        failure, start = self.failure, self.consumed_offset
         while True:
             while parsed := self._reader.take():
                 command, size = parsed
-                self.given += size
+                self.consumed_offset += size
                 with interpreting(command):
                     if command[0].upper() == b"SELECT":
                         self._database = int(command[1])
                     elif write := for_client(command):
-                        yield Write(self._database, write, self.given)
+                        yield Write(self._database, write, self.consumed_offset)
             if not (data := self._take()):
                 break
             self._reader.feed(data)
-        if failure and self.given == start:
+        if failure and self.consumed_offset == start:
             raise ClientError(failure)
 
     def _take(self) -> bytes:
-        """The next bytes of the stream's file, which is emptied from time to time."""
-        with self._changing:
-            if self._taken == self._received >= _KEPT_BYTES:
+        """Returns the next bytes of the stream's file, and truncates the file once enough of it has been consumed."""
+        with self._lock:
+            if self._taken == self._received >= _TRUNCATE_BYTES:
                 self._stream.seek(0)
                 self._stream.truncate()
                 self._offset += self._taken

@@ -1,4 +1,4 @@
-"""Large keys as commands that each take little: together they make the same key."""
+"""Restoring a large key with several short commands reproduces the same value."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ STREAM = [
     ],
     ids=["string", "list", "set", "hash", "sorted set", "stream"],
 )  # fmt: skip
-def test_a_large_key_is_made_in_pieces(shard: OneShard, commands: list[list[bytes]]) -> None:
+def test_a_large_key_is_restored_in_chunks(shard: OneShard, commands: list[list[bytes]]) -> None:
     for command in commands:
         assert not isinstance(shard(command), RespError)
     payload = shard([b"DUMP", b"key"])
@@ -69,7 +69,7 @@ def test_a_large_key_is_made_in_pieces(shard: OneShard, commands: list[list[byte
     assert len(pieces) > 2
     assert content(shard, b"copy") == content(shard, b"key")
     assert shard([b"PTTL", b"copy"]) == 5000
-    assert isinstance(shard(pieces[0]), RespError)  # the key is there
+    assert isinstance(shard(pieces[0]), RespError)  # the key already exists
 
 
 def test_a_small_key_is_one_command() -> None:

@@ -1,4 +1,4 @@
-"""What `respkv compare` asks a cluster that has just lost a node."""
+"""`ReadingPipeline` retries commands that fail during a failover."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from respkv.admin.transfer.pipeline import ReadingPipeline
 
 
 def answer(listener: socket.socket, replies: Sequence[bytes], asked: list[bytes]) -> None:
-    """Gives each command that comes the next reply."""
+    """Serves one connection, sending the next of `replies` for each command and recording the command in `asked`."""
     connection, _ = listener.accept()
     reader, left = hiredis.Reader(), list(replies)
     with connection:
@@ -26,7 +26,7 @@ def answer(listener: socket.socket, replies: Sequence[bytes], asked: list[bytes]
                 connection.sendall(left.pop(0))
 
 
-def test_what_was_not_answered_is_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commands_with_transient_errors_are_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pipeline, "_RETRY_S", 0)
     replies = (b"+1\r\n", b"-TIMEOUT no answer\r\n", b"-ERR wrong\r\n", b"-CLUSTERDOWN no leader\r\n", b"+2\r\n")
     asked: list[bytes] = []

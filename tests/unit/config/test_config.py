@@ -1,4 +1,4 @@
-"""The configuration: which source counts, what is refused and how, and that its example says the truth."""
+"""Configuration precedence, validation errors, CONFIG SET, and the example files in conf/."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ def written(tmp_path: Path, text: str) -> Path:
     return file
 
 
-def test_a_flag_wins_over_the_environment_over_the_file_over_the_default(tmp_path: Path) -> None:
+def test_precedence_is_flag_then_environment_then_file_then_default(tmp_path: Path) -> None:
     file = written(tmp_path, "port = 1001\nmaxclients = 1002\ntimeout = 1003\n")
     environ = {"RESPKV_PORT": "2001", "RESPKV_MAXCLIENTS": "2002", "PATH": "/bin"}
     config = load(file, environ, {"port": "3001"})
     assert (config.port, config.maxclients, config.timeout_s, config.tcp_keepalive_s) == (3001, 2002, 1003, 300)
 
 
-def test_alone_a_node_has_one_shard_on_itself() -> None:
+def test_the_default_is_one_node_with_one_shard() -> None:
     config = load(environ={})
     assert config.cluster.nodes == (ClusterNode("n1", "127.0.0.1", 6379, 7379, 16379),)
     assert (config.cluster.shards, config.cluster.replicas) == (1, 1)
@@ -35,13 +35,13 @@ def test_alone_a_node_has_one_shard_on_itself() -> None:
     assert config.dir == Path("respkv-data")
 
 
-def test_the_other_ports_follow_the_first_unless_they_are_given() -> None:
+def test_other_ports_derive_from_the_client_port_unless_set() -> None:
     config = load(environ={}, flags={"port": "7001", "peer-port": "9999"})
     assert (config.port, config.cluster_port, config.peer_port) == (7001, 8001, 9999)
     assert config.self_node == ClusterNode("n1", "127.0.0.1", 7001, 8001, 9999)
 
 
-def test_a_node_that_listens_everywhere_is_reached_at_an_address() -> None:
+def test_a_wildcard_bind_announces_the_loopback_address() -> None:
     config = load(environ={}, flags={"bind": "0.0.0.0"})
     assert config.bind_addresses == ("0.0.0.0",)
     assert config.self_node.host == "127.0.0.1"
@@ -56,7 +56,7 @@ def test_a_node_that_listens_everywhere_is_reached_at_an_address() -> None:
         ("-::*", ("-::",), "::1"),
     ],
 )
-def test_addresses_are_written_as_in_redis(bind: str, addresses: tuple[str, ...], host: str) -> None:
+def test_bind_uses_the_syntax_of_redis(bind: str, addresses: tuple[str, ...], host: str) -> None:
     config = load(environ={}, flags={"bind": bind})
     assert (config.bind, config.bind_addresses, config.self_node.host) == (bind, addresses, host)
 
@@ -105,7 +105,7 @@ def test_relative_paths_in_a_file_are_relative_to_it(tmp_path: Path) -> None:
         ("4096KB", 4 << 20),
     ],
 )
-def test_sizes_take_the_units_of_redis(text: str, size_bytes: int) -> None:
+def test_sizes_use_the_units_of_redis(text: str, size_bytes: int) -> None:
     assert load(environ={}, flags={"client-query-buffer-limit": text}).client_query_buffer_bytes == size_bytes
 
 
@@ -124,10 +124,10 @@ def test_sizes_take_the_units_of_redis(text: str, size_bytes: int) -> None:
         ({"read-cache-bytes": ""}, "--read-cache-bytes: argument must be a memory value"),
         ({"segment-bytes": "4gb"}, "--segment-bytes: argument must be between 65536 and 2147483648 inclusive"),
         ({"merge-dead-ratio": "nan"}, "--merge-dead-ratio: must be a number from 0.05 to 0.95, not 'nan'"),
-        ({"node": "a b"}, "--node: must be a name of letters, digits, '_', '.' and '-', at most 64, not 'a b'"),
+        ({"node": "a b"}, "--node: must be a name of at most 64 letters, digits, '_', '.' and '-', not 'a b'"),
         ({"bind": ""}, "--bind: must be one or more addresses separated by spaces, not ''"),
         ({"heartbeat-ms": "300"}, "heartbeat-ms: must be at most half of election-timeout-ms (500), not 300"),
-        ({"cluster-replicas": "2"}, "cluster.replicas: 2 replicas need as many nodes, not 1"),
+        ({"cluster-replicas": "2"}, "cluster.replicas: 2 replicas need at least 2 nodes, not 1"),
         ({"cluster-shards": "0"}, "--cluster-shards: argument must be between 1 and 100 inclusive"),
         ({"cluster-nodes": "n1:1"}, "--cluster-nodes: must be id=host:port,id=host:port,..., not 'n1:1'"),
         ({"cluster-nodes": "n1=h:1,n1=h:2"}, "cluster.nodes: two nodes have the id 'n1'"),
@@ -135,15 +135,15 @@ def test_sizes_take_the_units_of_redis(text: str, size_bytes: int) -> None:
         ({"cluster-nodes": "n2=h:1"}, "node: 'n1' is not among cluster.nodes (n2)"),
         (
             {"cluster-nodes": "n1=h:1,n2=h:2"},
-            "cluster.secret: must be set, the same on every node, when there are several nodes",
+            "cluster.secret: must be set to the same value on every node of a multi-node cluster",
         ),
         ({"dir": ""}, "--dir: must not be empty"),
-        ({"dir": "~no one"}, "--dir: ~no one is nobody's home directory here; what is called so itself is ./~no one"),
-        ({"dir": "${HOME}/x"}, "--dir: ${HOME} is not replaced in a path: write what it stands for"),
+        ({"dir": "~no one"}, "--dir: cannot expand ~no one: no such user; use ./~no one for a literal path"),
+        ({"dir": "${HOME}/x"}, "--dir: ${HOME} is not expanded in a path: write its value instead"),
         ({"bind": "* --::1"}, "--bind: must be one or more addresses separated by spaces, not '* --::1'"),
     ],
 )
-def test_what_cannot_be_used_is_refused_in_one_line_that_names_the_option(flags: dict[str, str], line: str) -> None:
+def test_an_invalid_flag_gives_one_line_that_names_the_option(flags: dict[str, str], line: str) -> None:
     with pytest.raises(ConfigError) as error:
         load(environ={}, flags=flags)
     assert str(error.value) == line
@@ -161,18 +161,18 @@ def test_what_cannot_be_used_is_refused_in_one_line_that_names_the_option(flags:
         ("cluster = 1", "cluster: must be a table, written as [cluster]"),
         ("[xyzzy]\nport = 1", "xyzzy: unknown option"),
         ("[cluster]\nnodes = 1", "cluster.nodes: must be written as [[cluster.nodes]] tables"),
-        ("[[cluster.nodes]]\nid = 'a'", "cluster.nodes 1: host: must be given"),
+        ("[[cluster.nodes]]\nid = 'a'", "cluster.nodes 1: host: is required"),
         ("[[cluster.nodes]]\nidd = 'a'", "cluster.nodes 1: idd: unknown option, did you mean id?"),
     ],
 )
-def test_what_a_file_may_not_say_is_refused_with_the_file_named(tmp_path: Path, text: str, line: str) -> None:
+def test_an_invalid_setting_in_a_file_names_the_file(tmp_path: Path, text: str, line: str) -> None:
     file = written(tmp_path, text)
     with pytest.raises(ConfigError) as error:
         load(file, {})
     assert str(error.value) == f"{file}: {line}"
 
 
-def test_a_file_that_is_no_toml_or_not_there_is_refused(tmp_path: Path) -> None:
+def test_a_missing_file_or_invalid_toml_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"not valid TOML: .* line 1"):
         load(written(tmp_path, "port: 1"), {})
     with pytest.raises(ConfigError, match="none: no such file or directory"):
@@ -194,11 +194,11 @@ def test_the_example_has_every_option_with_its_default(tmp_path: Path) -> None:
     assert present == [name.removeprefix("cluster.") for name in options()]
 
 
-def test_a_list_is_a_list_in_a_file_and_has_lines_elsewhere(tmp_path: Path) -> None:
+def test_a_list_option_is_a_toml_list_or_one_item_per_line(tmp_path: Path) -> None:
     file = written(tmp_path, 'user = ["a on", "b off"]\n')
     assert load(file, {}).user == load(environ={"RESPKV_USER": "a on\n\n b off"}).user == ("a on", "b off")
     for bad in ("user = 1", "user = [1]", 'user = ["a", ["b"]]'):
-        with pytest.raises(ConfigError, match="user: must be a list of texts"):
+        with pytest.raises(ConfigError, match="user: must be a list of quoted strings"):
             load(written(tmp_path, bad), {})
 
 
@@ -213,7 +213,7 @@ def test_a_list_is_a_list_in_a_file_and_has_lines_elsewhere(tmp_path: Path) -> N
         ({"unixsocketperm": "9"}, "--unixsocketperm: must be octal digits such as 700, not '9'"),
     ],
 )
-def test_what_may_be_said_of_tls_and_sockets(flags: dict[str, str], line: str | None) -> None:
+def test_tls_and_unix_socket_options_are_validated(flags: dict[str, str], line: str | None) -> None:
     if line is None:
         load(environ={}, flags=flags)
         return
@@ -223,14 +223,14 @@ def test_what_may_be_said_of_tls_and_sockets(flags: dict[str, str], line: str | 
 
 
 @pytest.mark.parametrize("node", ["n1", "n2", "n3"])
-def test_the_example_of_a_cluster_can_be_used(node: str) -> None:
+def test_the_example_cluster_files_are_valid(node: str) -> None:
     config = load(CONF / "cluster" / f"{node}.toml", {})
     assert config.node == node
     assert config.cluster == load(CONF / "cluster" / "n1.toml", {}).cluster
     assert config.bind == config.self_node.host
 
 
-def test_config_get_shows_every_option_but_the_clusters() -> None:
+def test_config_get_shows_every_option_outside_the_cluster_table() -> None:
     found = parameters(load(environ={}, flags={"timeout": "5"}))
     lists = {"user", "rename-command"}  # as in Redis
     assert {name for name in options() if "." not in name} - set(found) == lists
@@ -242,7 +242,7 @@ def test_config_get_shows_every_option_but_the_clusters() -> None:
     assert not any("secret" in name for name in found)
 
 
-def test_config_set_changes_what_may_change_and_tells_who_watches() -> None:
+def test_config_set_changes_live_options_and_notifies_watchers() -> None:
     live = Live(load(environ={}))
     seen: list[Config] = []
     live.watch(seen.append)
@@ -269,24 +269,24 @@ def test_exactly_the_settable_options_are_settable() -> None:
     assert {name for name, parameter in parameters(Config()).items() if parameter.live and parameter.field} == SETTABLE
 
 
-def test_two_names_of_a_parameter_are_one() -> None:
+def test_aliases_share_one_value() -> None:
     live = Live(load(environ={}))
     live.set({"slave-priority": "7"})
     assert live.parameters()["replica-priority"].value == "7"
-    live.set({"slave-priority": "8", "replica-priority": "7"})  # one after the other
+    live.set({"slave-priority": "8", "replica-priority": "7"})  # applied in order
     assert live.parameters()["slave-priority"].value == "7"
     assert ALIASES.keys() <= live.parameters().keys()
 
 
-def test_what_is_set_to_what_it_is_has_not_changed() -> None:
+def test_setting_the_current_value_is_not_a_change() -> None:
     live = Live(load(environ={}))
     live.set({"timeout": "0", "port": "6379", "appendfsync": "always", "min-replicas-to-write": "0"})
     assert not live.changed
     with pytest.raises(ConfigError, match="databases: can't set immutable config"):
-        live.set({"databases": "1"})  # no more than on Redis
+        live.set({"databases": "1"})  # immutable in Redis too
 
 
-def test_output_limits_may_be_a_single_size_in_a_file_but_not_later(tmp_path: Path) -> None:
+def test_a_single_output_limit_is_accepted_in_a_file_but_not_by_config_set(tmp_path: Path) -> None:
     for text in ('"64mb"', "67108864"):
         config = load(written(tmp_path, f"client-output-buffer-limit = {text}\n"), {})
         assert str(config.client_output_buffer).startswith("normal 67108864 0 0 slave 268435456 ")
@@ -303,7 +303,7 @@ def test_switches_may_be_booleans_in_a_file(tmp_path: Path) -> None:
         assert parameters(config)["protected-mode"].value == ("yes" if wanted else "no")
 
 
-def test_config_set_changes_all_or_nothing() -> None:
+def test_config_set_is_atomic() -> None:
     live = Live(load(environ={}))
     before = live.config
     with pytest.raises(ConfigError, match="timeout: argument must be between 0 and 2147483647 inclusive"):

@@ -1,4 +1,4 @@
-"""Configurations as people save, paste and type them, and variables that others have put into the environment."""
+"""Tolerance for encodings, stray whitespace and quotes, and for environment variables that other software sets."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def loaded(tmp_path: Path, data: bytes) -> Config:
     return load(tmp_path / "respkv.toml", {})
 
 
-def refusal(tmp_path: Path, text: str, encoding: str = "utf-8") -> str:
+def load_error(tmp_path: Path, text: str, encoding: str = "utf-8") -> str:
     with pytest.raises(ConfigError) as refused:
         loaded(tmp_path, text.encode(encoding))
     return str(refused.value).removeprefix(f"{tmp_path / 'respkv.toml'}: ")
@@ -28,7 +28,7 @@ def refusal(tmp_path: Path, text: str, encoding: str = "utf-8") -> str:
 # --- variables ---
 
 
-def test_what_kubernetes_and_docker_tell_of_a_service_sets_nothing_and_needs_no_remark() -> None:
+def test_kubernetes_and_docker_service_variables_are_ignored_silently() -> None:
     config = load(
         environ={
             "RESPKV_PORT": "tcp://10.0.0.1:6379",
@@ -49,7 +49,7 @@ def test_what_kubernetes_and_docker_tell_of_a_service_sets_nothing_and_needs_no_
     assert config.remarks == ()
 
 
-def test_unknown_variables_are_ignored_and_named_in_one_remark() -> None:
+def test_unknown_variables_are_ignored_with_one_warning() -> None:
     environ = {"RESPKV_PROT": "1", "RESPKV_SECRET": "x", "RESPKV_XYZZY": "2", "respkv_timeout": "3", "OTHER": "4"}
     config = load(environ=environ | {"RESPKV_CONFIG": "read by the command line", "RESPKV_EMPTY": ""})
     assert config == load(environ={})
@@ -60,13 +60,13 @@ def test_unknown_variables_are_ignored_and_named_in_one_remark() -> None:
     )
 
 
-def test_a_variable_without_a_value_is_not_set(tmp_path: Path) -> None:
+def test_an_empty_variable_counts_as_unset(tmp_path: Path) -> None:
     (tmp_path / "respkv.toml").write_text('timeout = 7\nrequirepass = "x"\nlog-file = "log"\n')
     empty = {"RESPKV_TIMEOUT": "", "RESPKV_REQUIREPASS": "", "RESPKV_LOG_FILE": "\r", "RESPKV_CLUSTER_NODES": ""}
     assert load(tmp_path / "respkv.toml", empty) == load(tmp_path / "respkv.toml", {})
 
 
-def test_an_option_with_a_bad_value_is_refused_wherever_it_comes_from() -> None:
+def test_an_invalid_value_in_a_variable_is_rejected() -> None:
     with pytest.raises(ConfigError, match="RESPKV_PORT: argument couldn't be parsed into an integer"):
         load(environ={"RESPKV_PORT": "http"})
 
@@ -88,27 +88,27 @@ def test_an_option_with_a_bad_value_is_refused_wherever_it_comes_from() -> None:
         FILE.replace("everysec", " EverySec\u00a0").encode(),
     ],
 )
-def test_a_file_says_the_same_however_an_editor_saves_it(tmp_path: Path, data: bytes) -> None:
+def test_encoding_and_line_endings_do_not_change_the_result(tmp_path: Path, data: bytes) -> None:
     assert loaded(tmp_path, data) == loaded(tmp_path, FILE.encode())
 
 
-def test_what_a_file_does_not_say_clearly_is_told_with_line_and_cause(tmp_path: Path) -> None:
-    assert refusal(tmp_path, 'node = "n1"\nrequirepass = "é"\n', "cp1252") == (
+def test_syntax_errors_report_the_line_and_the_likely_cause(tmp_path: Path) -> None:
+    assert load_error(tmp_path, 'node = "n1"\nrequirepass = "é"\n', "cp1252") == (
         "line 2 is not UTF-8: save the file in that encoding"
     )
-    for text, told in (
-        ("dir = \u201c/data\u201d", "it has a left double quotation mark (U+201C)"),
-        ("timeout =\u00a05", "it has a no-break space (U+00A0)"),
-        ("protected-mode = no", 'text stands in quotes ("yes"), true and false are in lower case'),
+    for text, hint in (
+        ("dir = \u201c/data\u201d", "the line contains a left double quotation mark (U+201C)"),
+        ("timeout =\u00a05", "the line contains a no-break space (U+00A0)"),
+        ("protected-mode = no", 'quote strings ("yes"), and write true and false in lower case'),
     ):
-        found = refusal(tmp_path, f"port = 1\n{text}\n")
+        found = load_error(tmp_path, f"port = 1\n{text}\n")
         assert found.startswith("not valid TOML: Invalid value (at line 2, column ")
-        assert found.endswith(f"; {told}")
+        assert found.endswith(f"; {hint}")
     for key in ("Port", "PORT"):
-        assert refusal(tmp_path, f"{key} = 1") == f"{key}: unknown option, did you mean port?"
-    assert refusal(tmp_path, "Cluster_Port = 1") == "Cluster_Port: unknown option, did you mean cluster-port?"
-    assert refusal(tmp_path, "unixsocketperm = 0o700") == (
-        'unixsocketperm: must be octal digits without 0o in front, such as "700"'
+        assert load_error(tmp_path, f"{key} = 1") == f"{key}: unknown option, did you mean port?"
+    assert load_error(tmp_path, "Cluster_Port = 1") == "Cluster_Port: unknown option, did you mean cluster-port?"
+    assert load_error(tmp_path, "unixsocketperm = 0o700") == (
+        'unixsocketperm: must be octal digits without the 0o prefix, such as "700"'
     )
 
 
@@ -116,27 +116,27 @@ def test_what_a_file_does_not_say_clearly_is_told_with_line_and_cause(tmp_path: 
 
 
 @pytest.mark.parametrize("text", ["7001\r", " 7001 ", '"7001"', "'7001'\r", "\u201c7001\u201d", "7001\u200b"])
-def test_what_stands_around_a_value_is_no_part_of_it(text: str) -> None:
+def test_surrounding_whitespace_and_quotes_are_stripped(text: str) -> None:
     assert load(environ={"RESPKV_PORT": text}).port == load(environ={}, flags={"port": text}).port == 7001
 
 
-def test_nor_of_those_in_the_table_of_a_node(tmp_path: Path) -> None:
+def test_whitespace_is_stripped_in_node_tables(tmp_path: Path) -> None:
     text = '[[cluster.nodes]]\nid = "n1 "\nhost = "10.0.0.1\u00a0"\nport = 7001\n'
     assert loaded(tmp_path, text.encode()).self_node.host == "10.0.0.1"
 
 
 @pytest.mark.parametrize(
-    ("password", "is_odd"), [("hush\r", True), ('"hush"', True), ("hu\u00a0sh", True), ("hush hush", False)]
+    ("password", "is_suspicious"), [("hush\r", True), ('"hush"', True), ("hu\u00a0sh", True), ("hush hush", False)]
 )
-def test_a_password_is_taken_as_it_is_and_remarked_on_if_that_looks_wrong(password: str, is_odd: bool) -> None:
+def test_a_password_is_kept_verbatim_with_a_warning_if_it_looks_wrong(password: str, is_suspicious: bool) -> None:
     config = load(environ={"RESPKV_REQUIREPASS": password, "RESPKV_CLUSTER_SECRET": "plain"})
     assert config.requirepass == password
-    assert [remark.option for remark in config.remarks] == ["RESPKV_REQUIREPASS"] * is_odd
+    assert [remark.option for remark in config.remarks] == ["RESPKV_REQUIREPASS"] * is_suspicious
     assert "hu" not in str(config.remarks)
 
 
 @pytest.mark.parametrize("text", ["~/data", "~/data\r", ' "~/data" '])
-def test_a_path_may_begin_at_home(text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_tilde_expands_to_the_home_directory(text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", "/home/me")
     for config in (load(environ={"RESPKV_DIR": text}), load(environ={}, flags={"dir": text})):
@@ -146,7 +146,7 @@ def test_a_path_may_begin_at_home(text: str, tmp_path: Path, monkeypatch: pytest
 
 
 @pytest.mark.parametrize("name", ["~", "data\r", "$HOME"])
-def test_data_that_lie_under_the_name_as_it_was_written_are_used(
+def test_existing_data_under_the_literal_name_is_used(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -161,7 +161,7 @@ def test_data_that_lie_under_the_name_as_it_was_written_are_used(
     assert load(file, {}).dir == tmp_path / name
 
 
-def test_an_empty_directory_under_that_name_is_not_meant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_empty_directory_under_the_literal_name_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "data\r").mkdir()
     assert load(environ={"RESPKV_DIR": "data\r"}).dir == Path("data")
@@ -176,29 +176,29 @@ VALUES = [
 ]  # fmt: skip
 
 
-def verdict(change: Any) -> str:
+def outcome(change: Any) -> str:
     try:
         change()
     except ConfigError as error:
         return error.reason
-    return "taken"
+    return "accepted"
 
 
-def test_config_set_takes_and_refuses_what_a_start_does() -> None:
+def test_config_set_validates_like_startup() -> None:
     live = {name: option for name, option in options().items() if option.live}
     assert len(live) > 30
     differ = []
     for name in live:
         for value in VALUES:
             if name == "client-output-buffer-limit" and " " not in value:
-                continue  # a single size is taken at the start only
-            at_start = verdict(lambda name=name, value=value: load(environ={}, flags={name: value}))
-            later = verdict(lambda name=name, value=value: Live(load(environ={})).set({name: value}))
+                continue  # a single size is accepted only at startup
+            at_start = outcome(lambda name=name, value=value: load(environ={}, flags={name: value}))
+            later = outcome(lambda name=name, value=value: Live(load(environ={})).set({name: value}))
             if at_start != later:
                 differ.append((name, value, at_start, later))
     assert differ == []
 
 
-def test_every_field_is_compared_but_where_it_came_from() -> None:
-    apart = {field.name for field in dataclasses.fields(Config) if not field.compare}
-    assert apart == {"file", "remarks"}
+def test_equality_ignores_only_the_file_and_the_remarks() -> None:
+    ignored = {field.name for field in dataclasses.fields(Config) if not field.compare}
+    assert ignored == {"file", "remarks"}

@@ -1,4 +1,4 @@
-"""Certificates and keys as files: whatever cannot be used is told with its option, its file and the cause."""
+"""An unusable certificate or key gives an error that names the option, the file and the cause."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from respkv.net import tls
 
 @pytest.fixture
 def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A directory, which is the working one, with `cert` and `key`."""
+    """Changes to a temporary directory that contains `cert` and `key`."""
     monkeypatch.chdir(tmp_path)
     issued = trustme.CA().issue_cert("localhost")
     Path("cert").write_bytes(issued.cert_chain_pems[0].bytes())
@@ -28,8 +28,8 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def told(**others: str) -> str:
-    """What a configuration with TLS is refused for."""
+def tls_error(**others: str) -> str:
+    """Returns the error for a TLS configuration with these options, or "" if it is valid."""
     flags = {"tls-port": "7000", "tls-auth-clients": "no", "tls-cert-file": "cert", "tls-key-file": "key"}
     try:
         tls.check(load(environ={}, flags=flags | {name.replace("_", "-"): value for name, value in others.items()}))
@@ -41,22 +41,26 @@ def told(**others: str) -> str:
 @pytest.mark.parametrize(
     "saved", [lambda pem: pem, lambda pem: b"\xef\xbb\xbf" + pem, lambda pem: pem.replace(b"\n", b"\r\n")]
 )
-def test_files_are_read_as_editors_save_them(files: Path, saved: Callable[[bytes], bytes]) -> None:
+def test_byte_order_marks_and_crlf_are_accepted(files: Path, saved: Callable[[bytes], bytes]) -> None:
     for name in ("cert", "key"):
         (files / name).write_bytes(saved((files / name).read_bytes()))
-    assert told() == ""
+    assert tls_error() == ""
 
 
-def test_which_file_lacks_what_is_told(files: Path) -> None:
+def test_the_error_names_the_file_that_lacks_a_key_or_certificate(files: Path) -> None:
     (files / "wide").write_bytes((files / "key").read_bytes().decode().encode("utf-16"))
-    assert told(tls_key_file="wide").startswith("tls-key-file: wide cannot be used: no private key in it as PEM")
-    assert told(tls_key_file="").startswith("tls-key-file: cert cannot be used: no private key in it as PEM")
-    assert told(tls_cert_file="key").startswith("tls-cert-file: key cannot be used: no certificate in it as PEM")
+    assert tls_error(tls_key_file="wide").startswith(
+        "tls-key-file: wide cannot be used: it contains no PEM private key"
+    )
+    assert tls_error(tls_key_file="").startswith("tls-key-file: cert cannot be used: it contains no PEM private key")
+    assert tls_error(tls_cert_file="key").startswith(
+        "tls-cert-file: key cannot be used: it contains no PEM certificate"
+    )
 
 
-def test_a_key_with_another_password_is_told_so(files: Path) -> None:
+def test_a_wrong_key_passphrase_is_reported(files: Path) -> None:
     key = load_pem_private_key((files / "key").read_bytes(), None)
     shape = PrivateFormat.PKCS8
     (files / "key").write_bytes(key.private_bytes(Encoding.PEM, shape, BestAvailableEncryption(b"right")))
-    assert told(tls_key_file_pass="right") == ""
-    assert "tls-key-file-pass is not the key's password" in told(tls_key_file_pass="wrong")
+    assert tls_error(tls_key_file_pass="right") == ""
+    assert "tls-key-file-pass is not the key's password" in tls_error(tls_key_file_pass="wrong")

@@ -36,7 +36,7 @@ V1_MEMORY = "36 32 0:33 / {tmp}/cg rw,relatime - cgroup cgroup rw,memory\n"
         ("5:memory:/\n0::/\n", V1_MEMORY, {"memory.limit_in_bytes": "9223372036854771712"}, MACHINE_BYTES),
     ],
 )
-def test_memory_is_what_the_tightest_group_allows(
+def test_the_smallest_cgroup_limit_applies(
     cgroup: str, mountinfo: str, files: dict[str, str], wanted: int, tmp_path: Path
 ) -> None:
     lay_out(tmp_path, cgroup, mountinfo, files)

@@ -1,5 +1,4 @@
-"""Syncing, away from the loop or at the end of its turn: every request has its outcome, the newest stands for those
-before it, errors arrive."""
+"""Group commit in a thread and on the event loop: completion, coalescing, errors, and pacing of background work."""
 
 from __future__ import annotations
 
@@ -16,14 +15,14 @@ import pytest
 
 from respkv.fileio.disk import Disk
 from respkv.system import threads
-from respkv.system.threads import QUICK_S, REST, SAMPLES, STALL_S, Syncer, Worker
+from respkv.system.threads import BACKOFF_FACTOR, FAST_SYNC_S, SAMPLES, STALL_S, Syncer, Worker
 
 Outcomes = list[tuple[int, BaseException | None]]
 Body = Callable[[Syncer], object]
 
 
-class OwnDisk(Disk):
-    """Not the plain one: its `sync` must be used."""
+class RecordingDisk(Disk):
+    """Records the descriptors that are synced."""
 
     def __init__(self) -> None:
         self.synced: list[int] = []
@@ -41,7 +40,7 @@ def with_syncer(body: Body, wanted: Callable[[Outcomes], bool], disk: Disk | Non
         syncer = Syncer(asyncio.get_running_loop(), lambda *outcome: outcomes.append(outcome), sync)
         body(syncer)
         async with asyncio.timeout(20):
-            while not wanted(outcomes):  # noqa: ASYNC110 - they come without an event
+            while not wanted(outcomes):  # noqa: ASYNC110 - there is no event to wait for
                 await asyncio.sleep(0.001)
         syncer.stop()
         return outcomes
@@ -56,13 +55,13 @@ def descriptor(tmp_path: Path) -> int:
     return fd
 
 
-def test_a_request_is_done_once(descriptor: int) -> None:
-    disk = OwnDisk()
+def test_a_request_completes_once(descriptor: int) -> None:
+    disk = RecordingDisk()
     assert with_syncer(lambda syncer: syncer.request((descriptor,), 7), bool, disk) == [(7, None)]
     assert disk.synced == [descriptor]
 
 
-def test_the_newest_of_the_requests_that_waited_stands_for_them(descriptor: int) -> None:
+def test_queued_requests_are_coalesced_into_the_newest(descriptor: int) -> None:
     all_requested = threading.Event()
 
     class BlockedDisk(Disk):
@@ -81,7 +80,7 @@ def test_the_newest_of_the_requests_that_waited_stands_for_them(descriptor: int)
     assert all(error is None for _, error in outcomes)
 
 
-def test_an_error_arrives_and_nothing_is_synced_after_it(descriptor: int) -> None:
+def test_a_sync_error_is_delivered(descriptor: int) -> None:
     reader, writer = os.pipe()  # a pipe cannot be synced
     outcomes = with_syncer(lambda syncer: syncer.request((descriptor, writer), 3), bool)
     ((sequence, error),) = outcomes
@@ -92,8 +91,8 @@ def test_an_error_arrives_and_nothing_is_synced_after_it(descriptor: int) -> Non
     os.close(writer)
 
 
-def test_what_was_asked_is_done_before_the_end(descriptor: int) -> None:
-    disk = OwnDisk()
+def test_stop_completes_pending_requests(descriptor: int) -> None:
+    disk = RecordingDisk()
 
     async def run() -> None:
         syncer = Syncer(asyncio.get_running_loop(), lambda *_: None, disk.sync)
@@ -106,148 +105,150 @@ def test_what_was_asked_is_done_before_the_end(descriptor: int) -> None:
 
 
 class TimedDisk:
-    """Its syncs take `seconds`, by the clock that the syncer looks at."""
+    """A disk with a fake clock, which each sync advances by `seconds`."""
 
     def __init__(self) -> None:
-        self.seconds = QUICK_S / 2
+        self.seconds = FAST_SYNC_S / 2
         self.error: OSError | None = None
         self.threads: list[threading.Thread] = []
-        self.may_go_on = threading.Event()
-        self.may_go_on.set()
+        self.unblocked = threading.Event()
+        self.unblocked.set()
         self._now = 0.0
 
     def monotonic(self) -> float:
         return self._now
 
-    def pass_s(self, seconds: float) -> None:
+    def advance(self, seconds: float) -> None:
         self._now += seconds
 
     def sync(self, _descriptor: int) -> None:
         self.threads.append(threading.current_thread())
-        assert self.may_go_on.wait(20)
+        assert self.unblocked.wait(20)
         self._now += self.seconds
         if self.error is not None:
             raise self.error
 
 
-class Turns:
-    """A syncer whose requests are each followed by the end of a turn. `outcomes` and `took` are what it told."""
+class SyncDriver:
+    """Drives a syncer, ending a loop iteration after each request. It records outcomes and durations."""
 
     def __init__(self, disk: TimedDisk) -> None:
         self.outcomes: Outcomes = []
-        self.took: list[float] = []
+        self.durations_s: list[float] = []
         self.disk = disk
         self.loop = asyncio.new_event_loop()
-        self.syncer = Syncer(self.loop, lambda *outcome: self.outcomes.append(outcome), disk.sync, self.took.append)
+        self.syncer = Syncer(
+            self.loop, lambda *outcome: self.outcomes.append(outcome), disk.sync, self.durations_s.append
+        )
         self._sequence = 0
 
     def sync(self) -> bool:
-        """One request and its outcome; tells whether the loop itself has synced."""
+        """Requests one sync and waits for it. Returns whether it ran on the loop."""
         self._sequence += 1
         self.syncer.request_at_once((7,), self._sequence)
         assert not self.outcomes or self.outcomes[-1][0] < self._sequence
         self.syncer.end_turn()
-        at_once = bool(self.outcomes) and self.outcomes[-1][0] == self._sequence
+        on_loop = bool(self.outcomes) and self.outcomes[-1][0] == self._sequence
         self.wait()
-        assert (self.disk.threads[-1] is threading.current_thread()) is at_once
-        return at_once
+        assert (self.disk.threads[-1] is threading.current_thread()) is on_loop
+        return on_loop
 
     def wait(self) -> None:
-        """Until the newest request has its outcome."""
+        """Waits until the newest request has completed."""
         for _ in range(2000):
             if self.outcomes and self.outcomes[-1][0] == self._sequence:
                 return
             self.loop.run_until_complete(asyncio.sleep(0.005))
         raise AssertionError("no outcome")
 
-    def become_quick(self) -> None:
+    def warm_up(self) -> None:
         while not self.sync():
-            assert len(self.took) < 3 * SAMPLES
+            assert len(self.durations_s) < 3 * SAMPLES
 
 
 @pytest.fixture
-def turns(monkeypatch: pytest.MonkeyPatch) -> Iterator[Turns]:
+def driver(monkeypatch: pytest.MonkeyPatch) -> Iterator[SyncDriver]:
     disk = TimedDisk()
     monkeypatch.setattr(threads, "time", SimpleNamespace(monotonic=disk.monotonic))
-    turns = Turns(disk)
-    yield turns
-    turns.syncer.stop()
-    turns.loop.close()
+    driver = SyncDriver(disk)
+    yield driver
+    driver.syncer.stop()
+    driver.loop.close()
 
 
-def test_a_quick_disk_is_synced_at_the_end_of_the_turn_once_it_is_known(turns: Turns) -> None:
-    assert [turns.sync() for _ in range(SAMPLES + 3)] == [False] * SAMPLES + [True] * 3
-    assert turns.outcomes == [(sequence, None) for sequence in range(1, SAMPLES + 4)]
-    assert turns.took == pytest.approx([QUICK_S / 2] * (SAMPLES + 3))
+def test_a_fast_disk_is_synced_on_the_loop_after_sampling(driver: SyncDriver) -> None:
+    assert [driver.sync() for _ in range(SAMPLES + 3)] == [False] * SAMPLES + [True] * 3
+    assert driver.outcomes == [(sequence, None) for sequence in range(1, SAMPLES + 4)]
+    assert driver.durations_s == pytest.approx([FAST_SYNC_S / 2] * (SAMPLES + 3))
 
 
-def test_a_quarter_of_the_syncs_tells_how_quick_a_disk_is(turns: Turns) -> None:
-    quick, slow, quarter = QUICK_S / 2, QUICK_S * 2, SAMPLES // 4
-    for quicks, at_once in (quarter, False), (quarter + 1, True), (quarter, False):
+def test_the_first_quartile_decides_whether_a_disk_is_fast(driver: SyncDriver) -> None:
+    fast, slow, quarter = FAST_SYNC_S / 2, FAST_SYNC_S * 2, SAMPLES // 4
+    for fast_count, on_loop in (quarter, False), (quarter + 1, True), (quarter, False):
         for position in range(SAMPLES):
-            turns.disk.seconds = quick if position < quicks else slow
-            turns.sync()
-        assert turns.syncer._quick is at_once
+            driver.disk.seconds = fast if position < fast_count else slow
+            driver.sync()
+        assert driver.syncer._is_fast is on_loop
 
 
-def test_a_sync_that_stalls_holds_the_loop_once(turns: Turns) -> None:
-    turns.become_quick()
-    turns.disk.seconds = STALL_S
-    assert turns.sync()
-    assert [turns.sync() for _ in range(3)] == [False] * 3
-    turns.disk.seconds = QUICK_S / 2
-    assert [turns.sync() for _ in range(SAMPLES + 1)] == [False] * SAMPLES + [True]
+def test_a_stalled_sync_blocks_the_loop_only_once(driver: SyncDriver) -> None:
+    driver.warm_up()
+    driver.disk.seconds = STALL_S
+    assert driver.sync()
+    assert [driver.sync() for _ in range(3)] == [False] * 3
+    driver.disk.seconds = FAST_SYNC_S / 2
+    assert [driver.sync() for _ in range(SAMPLES + 1)] == [False] * SAMPLES + [True]
 
 
-def test_a_long_stall_is_followed_by_a_long_rest(turns: Turns) -> None:
-    turns.become_quick()
-    turns.disk.seconds = STALL_S + 0.05
-    assert turns.sync()
-    turns.disk.seconds = QUICK_S / 2
-    assert not any(turns.sync() for _ in range(2 * SAMPLES))
-    turns.disk.pass_s(REST * 0.05)
-    assert [turns.sync() for _ in range(SAMPLES + 1)] == [False] * SAMPLES + [True]
+def test_a_long_stall_causes_a_long_backoff(driver: SyncDriver) -> None:
+    driver.warm_up()
+    driver.disk.seconds = STALL_S + 0.05
+    assert driver.sync()
+    driver.disk.seconds = FAST_SYNC_S / 2
+    assert not any(driver.sync() for _ in range(2 * SAMPLES))
+    driver.disk.advance(BACKOFF_FACTOR * 0.05)
+    assert [driver.sync() for _ in range(SAMPLES + 1)] == [False] * SAMPLES + [True]
 
 
-def test_what_the_thread_has_under_way_is_not_overtaken(turns: Turns) -> None:
-    turns.become_quick()
-    turns.disk.may_go_on.clear()
-    turns._sequence += 1
-    turns.syncer.request((7,), turns._sequence)
-    turns._sequence += 1
-    turns.syncer.request_at_once((7,), turns._sequence)
-    turns.syncer.end_turn()
-    turns.disk.may_go_on.set()
-    turns.wait()
-    sequences = [sequence for sequence, _ in turns.outcomes]
+def test_a_sync_on_the_loop_never_overtakes_one_in_the_thread(driver: SyncDriver) -> None:
+    driver.warm_up()
+    driver.disk.unblocked.clear()
+    driver._sequence += 1
+    driver.syncer.request((7,), driver._sequence)
+    driver._sequence += 1
+    driver.syncer.request_at_once((7,), driver._sequence)
+    driver.syncer.end_turn()
+    driver.disk.unblocked.set()
+    driver.wait()
+    sequences = [sequence for sequence, _ in driver.outcomes]
     assert sequences == sorted(sequences)
-    assert turns.disk.threads[-1] is not threading.current_thread()
-    assert turns.sync()
+    assert driver.disk.threads[-1] is not threading.current_thread()
+    assert driver.sync()
 
 
-def test_an_error_at_the_end_of_the_turn_arrives(turns: Turns) -> None:
-    turns.become_quick()
-    turns.disk.error = OSError(errno.EIO, "the disk is gone")
-    assert turns.sync()
-    assert turns.outcomes[-1] == (turns._sequence, turns.disk.error)
+def test_an_error_from_a_sync_on_the_loop_is_delivered(driver: SyncDriver) -> None:
+    driver.warm_up()
+    driver.disk.error = OSError(errno.EIO, "the disk is gone")
+    assert driver.sync()
+    assert driver.outcomes[-1] == (driver._sequence, driver.disk.error)
 
 
-def test_slices_of_many_on_the_loop_come_one_at_a_time_with_a_pause_between_any_two(
+def test_concurrent_background_tasks_pause_between_any_two_slices(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    asleep, story, sleep = 0, [], asyncio.sleep
+    asleep, events, sleep = 0, [], asyncio.sleep
 
     async def slept(seconds: float) -> None:
         nonlocal asleep
         asleep += 1
         assert asleep == 1
-        story.append("pause")
+        events.append("pause")
         await sleep(0)
         asleep -= 1
 
     async def background(worker: Worker, name: str) -> None:
         for _ in range(5):
-            story.append(name)
+            events.append(name)
             await worker.pause()
 
     async def run() -> None:
@@ -257,6 +258,6 @@ def test_slices_of_many_on_the_loop_come_one_at_a_time_with_a_pause_between_any_
 
     monkeypatch.setattr(asyncio, "sleep", slept)
     asyncio.run(run())
-    assert sorted(story) == sorted([*"abc" * 5, *["pause"] * 15])
-    settled = story[story.index("a", 1) :]  # each has had its first slice
-    assert all("pause" in two for two in pairwise(settled)), story
+    assert sorted(events) == sorted([*"abc" * 5, *["pause"] * 15])
+    settled = events[events.index("a", 1) :]  # each has had its first slice
+    assert all("pause" in two for two in pairwise(settled)), events
