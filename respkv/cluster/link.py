@@ -14,8 +14,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, deque
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, cast
+from collections.abc import Callable, Iterator
+from typing import Any, Protocol, cast
 
 import structlog
 
@@ -33,10 +33,8 @@ from respkv.cluster.frames import (
     shard_of,
 )
 from respkv.cluster.handshake import Handshake, HandshakeError
+from respkv.cluster.messages import HELLO, LEAVING, LEFT, PING, Hello, parse_ping
 from respkv.net.schema import BadMessage
-
-if TYPE_CHECKING:
-    from respkv.cluster.peers import Peers
 
 log = structlog.get_logger()
 
@@ -46,27 +44,67 @@ DEAD_AFTER_S = 4.0
 SEND_BUFFER_BYTES_MAX = 1 << 30  # two values of the largest size
 TURN_BUDGET = 1024
 
-HELLO = 250
-PING = 251  # with what the sender's wall clock shows, in ms of Unix time, and optionally its claim (`Peers.present`)
-LEAVING = 252  # the sender is about to stop: send it nothing more
-LEFT = 253  # the answer: that was all
+
+class Counts:
+    """Totals over all links since startup, including closed ones: bytes, messages, and the pings among the messages."""
+
+    __slots__ = ("received", "received_bytes", "received_pings", "sent", "sent_bytes", "sent_pings")
+
+    def __init__(self) -> None:
+        self.received = self.received_bytes = self.received_pings = 0
+        self.sent = self.sent_bytes = self.sent_pings = 0
+
+
+class LinkOwner(Protocol):
+    """The settings that a link needs and the events that it reports. `respkv.cluster.peers.Peers` implements it."""
+
+    loop: asyncio.AbstractEventLoop
+    secret: bytes
+    hello: Hello
+    counts: Counts
+    deliver: Callable[[str, Message], None]
+    heard_time: Callable[[str, int], None]
+
+    def admit(self, link: Link) -> None:
+        """Reports a new connection that has not authenticated yet."""
+
+    def refused(self, reason: str, address: Any) -> None:
+        """Reports a failed handshake."""
+
+    def welcome(self, link: Link, hello: Hello, *, dialed: str | None) -> str | None:
+        """Reports the peer's unvalidated `HELLO`. Returns the reason if the link must be closed."""
+
+    def pinged(self, link: Link, claim: Any) -> None:
+        """Reports a `PING`; `claim` is None if it carried none."""
+
+    def dismiss(self, link: Link) -> None:
+        """Reports a `LEAVING`."""
+
+    def drained(self, link: Link) -> None:
+        """Reports a `LEFT`."""
+
+    def broken(self, peer: str | None, reason: str, *, once: bool) -> None:
+        """Reports why the link is being closed. `once` is true if it was never established."""
+
+    def lost(self, link: Link) -> None:
+        """Reports that the connection is closed."""
 
 
 class Link(asyncio.Protocol):
     """One connection to another node. `name` is None until its HELLO has come; `parting` is whether its LEAVING has."""
 
-    def __init__(self, peers: Peers, dialed: str | None) -> None:
+    def __init__(self, owner: LinkOwner, dialed: str | None) -> None:
         self.name: str | None = None
         self.parting = False
         self.is_blocked = False  # only pings are delivered
         self.out: list[Message] = []
-        self.heard_at = peers.loop.time()
+        self.heard_at = owner.loop.time()
         self.created_ms = time.time_ns() // 1_000_000
         self.sent_bytes = 0
         self.closed = asyncio.Event()
-        self._peers = peers
+        self._owner = owner
         self._dialed = dialed
-        self._handshake: Handshake | None = Handshake(peers.secret, dialer=dialed is not None)
+        self._handshake: Handshake | None = Handshake(owner.secret, dialer=dialed is not None)
         self._transport: asyncio.Transport | None = None
         self._reader = FrameReader()
         self._messages: Iterator[Any] = iter(())  # of a frame, those that are not delivered yet
@@ -85,18 +123,18 @@ class Link(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
         assert self._handshake is not None
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
-        self._peers.admit(self)
+        self._owner.admit(self)
         self._transport.write(self._handshake.take_output())
 
     def data_received(self, data: bytes) -> None:
-        now = self._peers.loop.time()  # the same in a whole turn of the loop
+        now = self._owner.loop.time()  # the same in a whole turn of the loop
         if now != self.heard_at:
             self.heard_at, self._spent = now, 0
         if self._handshake is not None:
             data = self._shake(data)
             if not data:
                 return
-        self._peers.counts.received_bytes += len(data)
+        self._owner.counts.received_bytes += len(data)
         self._reader.feed(data)
         if not self._resting:
             self._read()
@@ -111,7 +149,7 @@ class Link(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
         self.closed.set()
-        self._peers.lost(self)
+        self._owner.lost(self)
 
     # -- inside
 
@@ -121,14 +159,14 @@ class Link(asyncio.Protocol):
         try:
             self._handshake.feed(data)
         except HandshakeError as error:
-            self._peers.refused(str(error), self._transport.get_extra_info("peername"))
+            self._owner.refused(str(error), self._transport.get_extra_info("peername"))
             self.abort()
             return b""
         self._transport.write(self._handshake.take_output())
         if not self._handshake.done:
             return b""
         rest, self._handshake = self._handshake.rest, None
-        self.send_now([(HELLO, *self._peers.hello)])
+        self.send_now([self._owner.hello])
         return rest
 
     def _read(self) -> None:
@@ -146,7 +184,7 @@ class Link(asyncio.Protocol):
                 if messages is None:
                     return
                 self._spent += self._reader.frame_bytes >> 10
-                self._peers.counts.received += len(messages)
+                self._owner.counts.received += len(messages)
                 self._messages = iter(messages)
                 if self.name is None:
                     self._greet(next(self._messages, None))
@@ -159,7 +197,7 @@ class Link(asyncio.Protocol):
         assert self._transport is not None
         self._resting = True
         self._transport.pause_reading()
-        self._peers.loop.call_soon(self._go_on)
+        self._owner.loop.call_soon(self._go_on)
 
     def _go_on(self) -> None:
         self._spent = 0
@@ -170,7 +208,7 @@ class Link(asyncio.Protocol):
     def _greet(self, hello: Any) -> None:
         if type(hello) is not list or len(hello) != 5 or hello[0] != HELLO:
             raise BadFrame("no HELLO")
-        reason = self._peers.welcome(self, *hello[1:], dialed=self._dialed)
+        reason = self._owner.welcome(self, Hello(*hello), dialed=self._dialed)
         if reason:
             raise BadFrame(reason)
         self._reader.trusted = True
@@ -178,29 +216,29 @@ class Link(asyncio.Protocol):
     def _deliver(self, message: Any) -> None:
         if type(message) is not list or not message or type(message[0]) is not int:
             raise BadMessage("not a message")
-        if self.is_blocked and message[0] != PING:
-            self._peers.pinged(self, None)  # a claim comes first, so a peer that has not sent one has none
-        if message[0] == PING:
-            self._peers.counts.received_pings += 1
-            if len(message) > 1:
-                self._hear_time(message[1])
-            self._peers.pinged(self, message[2] if len(message) > 2 else None)
+        kind = message[0]
+        if self.is_blocked and kind != PING:
+            self._owner.pinged(self, None)  # a claim comes first, so a peer that has not sent one has none
+        if kind == PING:
+            self._on_ping(message)
         elif self.is_blocked:
             return
-        elif message[0] == LEAVING:
-            self._peers.dismiss(self)
-        elif message[0] == LEFT:
-            self._peers.said_all(self)
+        elif kind == LEAVING:
+            self._owner.dismiss(self)
+        elif kind == LEFT:
+            self._owner.drained(self)
         else:
-            self._peers.deliver(str(self.name), message)
+            self._owner.deliver(str(self.name), message)
 
-    def _hear_time(self, unix_ms: Any) -> None:
-        if type(unix_ms) is not int or not 0 <= unix_ms < 1 << 62:
-            raise BadMessage("not a time")
-        self._peers.heard_time(str(self.name), unix_ms)
+    def _on_ping(self, message: list[Any]) -> None:
+        self._owner.counts.received_pings += 1
+        unix_ms, claim = parse_ping(message)
+        if unix_ms is not None:
+            self._owner.heard_time(str(self.name), unix_ms)
+        self._owner.pinged(self, claim)
 
     def _refuse(self, reason: str) -> None:
-        self._peers.broken(self.name or self._dialed, reason, once=self.name is None)
+        self._owner.broken(self.name or self._dialed, reason, once=self.name is None)
         self.abort()
 
     def flush(self) -> None:
@@ -223,7 +261,7 @@ class Link(asyncio.Protocol):
 
     def _send_in_turn(self, messages: list[Message]) -> None:
         """Sends messages behind the fragments that wait, the long ones in fragments themselves."""
-        self._peers.counts.sent += len(messages)
+        self._owner.counts.sent += len(messages)
         for message in messages:
             size = self._bulk_bytes
             for fragment, flags in fragments(message):
@@ -255,7 +293,7 @@ class Link(asyncio.Protocol):
             del payload  # the messages are encoded again, and may take hundreds of megabytes
             self._send_in_turn(messages)
             return
-        self._peers.counts.sent += len(messages)
+        self._owner.counts.sent += len(messages)
         self._count_bytes(HEADER_BYTES + len(payload))
         if len(payload) < 65536:
             transport.write(header(payload) + payload)
@@ -266,7 +304,7 @@ class Link(asyncio.Protocol):
 
     def _count_bytes(self, count: int) -> None:
         self.sent_bytes += count
-        self._peers.counts.sent_bytes += count
+        self._owner.counts.sent_bytes += count
 
     @property
     def waiting_bytes(self) -> int:

@@ -22,7 +22,8 @@ from typing import Any, Protocol
 import structlog
 
 from respkv.cluster.frames import Message
-from respkv.cluster.link import DEAD_AFTER_S, LEAVING, LEFT, PING, Link
+from respkv.cluster.link import DEAD_AFTER_S, Counts, Link
+from respkv.cluster.messages import HELLO, LEAVING, LEFT, PING, Hello, Ping, PingWithClaim
 from respkv.cluster.timeofday import wall_ms
 from respkv.cluster.topology import Topology
 from respkv.net.listener import connect, listen, relisten
@@ -36,16 +37,6 @@ BROKEN_TOLD_S = 60.0
 LEAVE_S = 0.5
 HANDSHAKES_MAX = 128
 BACKLOG = 512
-
-
-class Counts:
-    """What went over links since the start, those that are gone included: bytes, messages, and the PINGs among them."""
-
-    __slots__ = ("received", "received_bytes", "received_pings", "sent", "sent_bytes", "sent_pings")
-
-    def __init__(self) -> None:
-        self.received = self.received_bytes = self.received_pings = 0
-        self.sent = self.sent_bytes = self.sent_pings = 0
 
 
 class Gate(Protocol):
@@ -90,7 +81,7 @@ class Peers:
     ) -> None:
         self.loop = asyncio.get_running_loop()
         self.secret = secret
-        self.hello = (node, topology.cluster_id, topology.fingerprint, agreement)
+        self.hello = Hello(HELLO, node, topology.cluster_id, topology.fingerprint, agreement)
         self.deliver = deliver
         self.links: dict[str, Link] = {}
         self.gate: Gate | None = None
@@ -187,7 +178,7 @@ class Peers:
     def present(self, name: str, claim: bytes) -> None:
         """Sends node `name` a ping with `claim`, ahead of whatever is sent to it later."""
         link = self.links.get(name) or self._blocked[name]
-        link.send_now([(PING, wall_ms(), claim)])
+        link.send_now([PingWithClaim(PING, wall_ms(), claim)])
         self.counts.sent_pings += 1
 
     def unblock(self, name: str) -> None:
@@ -244,21 +235,21 @@ class Peers:
             log.warning("peer_link_broken", peer=peer, reason=reason)
             self._broken[peer] = reason, now
 
-    def welcome(
-        self, link: Link, name: Any, cluster: Any, fingerprint: Any, agreement: Any, *, dialed: str | None
-    ) -> str | None:
+    def welcome(self, link: Link, hello: Hello, *, dialed: str | None) -> str | None:
         """Takes a link whose other end has named itself; returns why not, if not."""
+        name, fingerprint, agreement = hello.node, hello.fingerprint, hello.agreement
         known = [node.id for node in self._topology.nodes if node.id != self._node]
         if name not in known or (dialed is not None and name != dialed):
             return f"unexpected node {name!r}"
-        if cluster != self._topology.cluster_id:
+        if hello.cluster_id != self._topology.cluster_id:
             return f"node {name} is of another cluster"
         if fingerprint != self._topology.fingerprint:
             self._other_map(fingerprint)
             here = len(self._topology.shards)
             return f"node {name} has other cluster.shards, cluster.replicas or cluster.nodes; shards here: {here}"
-        if agreement != self.hello[3]:
-            return f"node {name} has {agreement!r}, this one {self.hello[3]!r}: all must run the same version and agree"
+        if agreement != self.hello.agreement:
+            own = self.hello.agreement
+            return f"node {name} has {agreement!r}, this one {own!r}: all must run the same version and agree"
         self._over(link)
         old = self.links.get(name) or self._blocked.get(name)
         if old is not None:
@@ -286,7 +277,7 @@ class Peers:
         self.send(str(link.name), (LEFT,))
         link.parting = True
 
-    def said_all(self, link: Link) -> None:
+    def drained(self, link: Link) -> None:
         """From the other end nothing more comes."""
         self._sending.discard(link)
         if not self._sending:
@@ -294,7 +285,7 @@ class Peers:
 
     def lost(self, link: Link) -> None:
         self._over(link)
-        self.said_all(link)
+        self.drained(link)
         name = link.name
         if name is not None and link in (self.links.get(name), self._blocked.get(name)):
             self._forget(name)
@@ -333,5 +324,5 @@ class Peers:
             if not link.out:
                 self._waiting.append(link)
                 self._dirty()
-            link.out.append((PING, wall_ms()))
+            link.out.append(Ping(PING, wall_ms()))
             self.counts.sent_pings += 1

@@ -41,7 +41,7 @@ from respkv.node.manifest import Manifest, Run, WrongDirectory
 from respkv.raft.group import Group
 from respkv.raft.identity import Identity
 from respkv.raft.log import Standing
-from respkv.raft.messages import Message
+from respkv.raft.messages import INTRODUCE
 from respkv.raft.validation import check
 
 log = structlog.get_logger()
@@ -159,13 +159,14 @@ class Vetting:
         peer.heard = True
         self.review()
 
-    def introduced(self, name: str, message: Message) -> bool:
+    def introduced(self, name: str, fields: list[Any]) -> bool:
         """Checks the `INTRODUCE` of a peer of an earlier version. Returns whether the message may be handled.
 
         Raises BadMessage.
         """
-        check(message)
-        _, shard, _, life, standing = message
+        message = check(fields)
+        assert message.kind == INTRODUCE
+        shard, life, standing = message.shard, message.incarnation, message.status
         peer = self._peers[name]
         if peer.claim is not None or standing != Standing.VOTER or self._identity.met(shard, name) in (None, life):
             return True

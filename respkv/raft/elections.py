@@ -14,7 +14,23 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from respkv.raft.clock import NEVER, Clock
-from respkv.raft.messages import ASIDE, PATIENCE, PREVOTE, PREVOTED, TIMEOUT_NOW, VOTE, VOTED, Message
+from respkv.raft.messages import (
+    ASIDE,
+    PATIENCE,
+    PREVOTE,
+    PREVOTED,
+    TIMEOUT_NOW,
+    VOTE,
+    VOTED,
+    Aside,
+    Message,
+    Patience,
+    Prevote,
+    Prevoted,
+    TimeoutNow,
+    Vote,
+    Voted,
+)
 from respkv.raft.pysyncobj_adapter import Core
 
 
@@ -39,7 +55,7 @@ class Elections:
         self._core = core
         self._send = send
         self._votes: set[str] = set()
-        self._held: list[tuple[str, Message]] = []
+        self._held: list[tuple[str, Vote | Voted]] = []
         self._patience = "", -1, NEVER  # with which leader, in which term, until when
         self._forced_term = -1
         self._giver = ""
@@ -56,10 +72,10 @@ class Elections:
     def ask_patience(self, seconds: int) -> None:
         """As the leader."""
         for name in self._core.nodes:
-            self._send(name, (PATIENCE, self._shard, self._core.term, seconds))
+            self._send(name, Patience(PATIENCE, self._shard, self._core.term, seconds))
 
-    def on_patience(self, name: str, message: Message) -> None:
-        self._patience = name, message[2], Clock.now() + message[3]
+    def on_patience(self, name: str, message: Patience) -> None:
+        self._patience = name, message.term, Clock.now() + message.seconds
 
     def link_down(self, name: str) -> None:
         self.aside.discard(name)
@@ -89,17 +105,17 @@ class Elections:
         self.prevotes = (term, set())
         last = core.log[-1]
         for name in core.nodes:
-            self._send(name, (PREVOTE, self._shard, term, last[1], last[2]))
+            self._send(name, Prevote(PREVOTE, self._shard, term, last[1], last[2]))
 
     def _campaign(self) -> None:
         self.prevotes = None
         self._votes.clear()
         self._core.begin_term()
 
-    def on_prevoted(self, name: str, message: Message) -> None:
+    def on_prevoted(self, name: str, message: Prevoted) -> None:
         core = self._core
-        _, _, term, granted = message
-        if not granted:
+        term = message.term
+        if not message.granted:
             if term > core.term and not core.leader:
                 core.step_down(term)
         elif self.prevotes is not None and self.prevotes[0] == term == core.term + 1:
@@ -108,15 +124,15 @@ class Elections:
             if (len(voters) + 1) * 2 > len(core.nodes) + 1:
                 self._campaign()
 
-    def on_voted(self, name: str, message: Message) -> None:
-        if message[2] == self._core.term and name not in self._votes:
+    def on_voted(self, name: str, message: Voted) -> None:
+        if message.term == self._core.term and name not in self._votes:
             self._votes.add(name)
-            self._core.take(name, {"type": "response_vote", "term": message[2]})
+            self._core.take(name, {"type": "response_vote", "term": message.term})
 
-    def on_timeout_now(self, name: str, message: Message) -> None:
+    def on_timeout_now(self, name: str, message: TimeoutNow) -> None:
         core = self._core
         may_stand = core.votes and self.stands
-        if message[2] == core.term and core.leader_id == name and not core.leader and may_stand:
+        if message.term == core.term and core.leader_id == name and not core.leader and may_stand:
             self._forced_term, self._giver = core.term + 1, name
             self.transferred_term = core.term
             self._campaign()
@@ -125,27 +141,26 @@ class Elections:
         """The node is about to stop: others are not to hand leadership to it, nor it to them if they stop as well."""
         self.stands = False
         for name in self._core.nodes:
-            self._send(name, (ASIDE, self._shard))
+            self._send(name, Aside(ASIDE, self._shard))
 
     def name_heir(self, name: str) -> None:
         """Tells the replica on node `name` to stand at once."""
-        self._send(name, (TIMEOUT_NOW, self._shard, self._core.term))
+        self._send(name, TimeoutNow(TIMEOUT_NOW, self._shard, self._core.term))
 
     # -- voting
 
-    def on_prevote(self, name: str, message: Message) -> None:
+    def on_prevote(self, name: str, message: Prevote) -> None:
         core = self._core
-        _, _, term, last_index, last_term = message
-        last = core.log[-1]
-        granted = term > core.term and (last_term, last_index) >= (last[2], last[1]) and not self._sticky
-        granted = granted and core.votes
-        self._send(name, (PREVOTED, self._shard, term if granted else core.term, granted))
+        term, (_, last_index, last_term) = message.term, core.log[-1]
+        is_up_to_date = (message.last_term, message.last_index) >= (last_term, last_index)
+        granted = term > core.term and is_up_to_date and not self._sticky and core.votes
+        self._send(name, Prevoted(PREVOTED, self._shard, term if granted else core.term, granted))
 
-    def on_vote(self, name: str, message: Message) -> None:
-        _, _, term, last_index, last_term, forced = message
-        if forced:
+    def on_vote(self, name: str, message: Vote) -> None:
+        term, last_index, last_term = message.term, message.last_index, message.last_term
+        if message.forced:
             self.transferred_term = max(self.transferred_term, term - 1)
-        if (forced or not self._sticky) and self._core.votes:
+        if (message.forced or not self._sticky) and self._core.votes:
             request = {"type": "request_vote", "term": term, "last_log_index": last_index, "last_log_term": last_term}
             self._core.take(name, request)
 
@@ -153,13 +168,13 @@ class Elections:
 
     def ask(self, name: str, term: int, last_index: int, last_term: int) -> None:
         """The library asks for a vote."""
-        self._when_durable(name, (VOTE, self._shard, term, last_index, last_term, term == self._forced_term))
+        self._when_durable(name, Vote(VOTE, self._shard, term, last_index, last_term, term == self._forced_term))
 
     def vote(self, name: str, term: int) -> None:
         """The library gives its vote."""
-        self._when_durable(name, (VOTED, self._shard, term))
+        self._when_durable(name, Voted(VOTED, self._shard, term))
 
-    def _when_durable(self, name: str, message: Message) -> None:
+    def _when_durable(self, name: str, message: Vote | Voted) -> None:
         if self._core.log.state_durable:
             self._send(name, message)
         else:
@@ -170,7 +185,7 @@ class Elections:
         if self._held and self._core.log.state_durable:
             held, self._held = self._held, []
             for name, message in held:
-                if message[2] == self._core.term:
+                if message.term == self._core.term:
                     self._send(name, message)
 
 
@@ -205,7 +220,7 @@ class Transfer:
         """Tells the target to stand. The lease must have been given up before."""
         assert self.target is not None
         self._told = True
-        self._send(self.target, (TIMEOUT_NOW, self._shard, self._core.term))
+        self._send(self.target, TimeoutNow(TIMEOUT_NOW, self._shard, self._core.term))
 
     def give_up(self, name: str) -> None:
         """On `name` as the target, if it is."""

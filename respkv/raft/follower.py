@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from respkv.raft.log import Entry
-from respkv.raft.messages import ACK, Message
+from respkv.raft.messages import ACK, Ack, Append, Message
 from respkv.raft.pysyncobj_adapter import Core
 
 
@@ -34,17 +34,18 @@ class Receiving:
         self._echo = 0.0
         self._reject: int | None = None
 
-    def on_append(self, name: str, message: Message) -> None:
+    def on_append(self, name: str, message: Append) -> None:
         """An `APPEND` of the leader of this term or a later one.
 
         Raises:
             LogDivergence: it contradicts an applied entry; the node must stop.
         """
         core, shard_log = self._core, self._core.log
-        _, _, term, commit, prev, prev_term, sent, entries = message
+        term, commit, entries = message.term, message.commit, message.entries
+        prev, prev_term = message.prev_index, message.prev_term
         if term > core.term or core.leader_id != name:
             self.verified = 0
-        self._echo = sent
+        self._echo = message.sent
         base, last = shard_log[0][1], shard_log[-1][1]
         if prev < base:  # trimmed here, so committed, so the same
             skip = base - prev
@@ -72,7 +73,7 @@ class Receiving:
 
     def refuse(self, name: str, sent: float) -> None:
         """An `APPEND` of an earlier term: its leader is told that there is a later one."""
-        self._send(name, (ACK, self._shard, self._core.term, 0, False, False, sent))
+        self._send(name, Ack(ACK, self._shard, self._core.term, 0, False, False, sent))
 
     def _new_entries(self, entries: list[Entry]) -> list[Entry]:
         """The part of matching `entries` that the log lacks; the library truncates from its first element on."""
@@ -110,18 +111,18 @@ class Receiving:
         log, term, sent = self._core.log, self._core.term, self._echo
         if self._reject is not None:
             if log.state_durable:
-                self._send(name, (ACK, self._shard, term, self._reject, False, True, sent))
+                self._send(name, Ack(ACK, self._shard, term, self._reject, False, True, sent))
             return
         next_index = min(next_index, self.verified + 1)
         if log.state_durable and next_index - 1 <= log.durable:
             self._held.pop(name, None)
-            self._send(name, (ACK, self._shard, term, next_index, True, False, sent))
+            self._send(name, Ack(ACK, self._shard, term, next_index, True, False, sent))
             return
         held = self._held.get(name)
         self._held[name] = (next_index, term, sent)
         if held is not None and held[0] == next_index and log.state_durable:
             # A heartbeat while the disk is slow: say that we are alive, and how far the disk is.
-            self._send(name, (ACK, self._shard, term, min(log.durable, self.verified) + 1, True, False, sent))
+            self._send(name, Ack(ACK, self._shard, term, min(log.durable, self.verified) + 1, True, False, sent))
 
     def durable_moved(self) -> None:
         """More of the log, or the term, is on the disk."""
@@ -133,7 +134,7 @@ class Receiving:
                 durable_next = min(log.durable, self.verified) + 1
                 if durable_next >= next_index:
                     del self._held[name]
-                self._send(name, (ACK, self._shard, term, min(durable_next, next_index), True, False, sent))
+                self._send(name, Ack(ACK, self._shard, term, min(durable_next, next_index), True, False, sent))
 
     def start_over(self) -> None:
         """The log was lost."""

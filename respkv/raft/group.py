@@ -33,7 +33,21 @@ from respkv.raft.elections import Elections, Transfer
 from respkv.raft.follower import LogDivergence, Receiving
 from respkv.raft.lease import Lease
 from respkv.raft.log import ShardLog, Standing
-from respkv.raft.messages import ACK, APPEND, ASIDE, PATIENCE, PREVOTE, PREVOTED, TIMEOUT_NOW, VOTE, VOTED, Message
+from respkv.raft.messages import (
+    ACK,
+    APPEND,
+    ASIDE,
+    PATIENCE,
+    PREVOTE,
+    PREVOTED,
+    TIMEOUT_NOW,
+    VOTE,
+    VOTED,
+    Ack,
+    Append,
+    GroupMessage,
+    Message,
+)
 from respkv.raft.pysyncobj_adapter import Core
 from respkv.raft.replication import MESSAGE_BYTES, WINDOW_BYTES, Sending
 
@@ -351,26 +365,27 @@ class Group(Core):
 
     # -- what the others say
 
-    def receive(self, name: str, message: Message) -> None:
+    def receive(self, name: str, message: GroupMessage) -> None:
         """Takes a message of the replica on node `name`. Messages of strangers are dropped.
 
         Raises:
             LogDivergence: the sender contradicts an applied entry; the node must stop.
         """
         if name in self.nodes and self.log.standing <= Standing.LEARNER:
-            _RECEIVERS[message[0]](self, name, message)
-            if message[0] != ACK or not self.leader:  # a leader looks whether anything comes of it
+            _RECEIVERS[message.kind](self, name, message)
+            if message.kind != ACK or not self.leader:  # a leader looks whether anything comes of it
                 self._wake()
 
-    def _on_append(self, name: str, message: Message) -> None:
-        if message[2] < self.term:
-            self.receiving.refuse(name, message[6])
+    def _on_append(self, name: str, message: Append) -> None:
+        if message.term < self.term:
+            self.receiving.refuse(name, message.sent)
             return
         self.elections.leader_heard()
         self.receiving.on_append(name, message)
 
-    def _on_ack(self, name: str, message: Message) -> None:
-        _, _, term, next_index, success, reset, sent = message
+    def _on_ack(self, name: str, message: Ack) -> None:
+        term, next_index, sent = message.term, message.next_index, message.sent
+        success, reset = message.success, message.reset
         if term > self.term:
             self.step_down(term)
             return
@@ -394,7 +409,7 @@ class Group(Core):
         return self.commit > self.applied or self._appending is not None or self._transfer.target is not None
 
 
-_RECEIVERS: dict[int, Callable[[Group, str, Message], None]] = {
+_RECEIVERS: dict[int, Callable[[Group, str, Any], None]] = {
     APPEND: Group._on_append,
     ACK: Group._on_ack,
     VOTE: lambda group, name, message: group.elections.on_vote(name, message),

@@ -1,41 +1,207 @@
-"""What replicas of one shard say to each other: plain tuples, kind and shard first, that any encoder can carry.
+"""The messages that the replicas of one shard exchange.
 
-| kind          | fields after (kind, shard)                                             |
-| ------------- | ---------------------------------------------------------------------- |
-| `APPEND`      | term, commit, prev_index, prev_term, sent, entries (command, index, term) |
-| `ACK`         | term, next_index, success, reset, sent (echoed)                        |
-| `VOTE`        | term, last_index, last_term, forced                                    |
-| `VOTED`       | term                                                                   |
-| `PREVOTE`     | term, last_index, last_term                                            |
-| `PREVOTED`    | term, granted                                                          |
-| `TIMEOUT_NOW` | term                                                                   |
-| `ASIDE`       | none: the sender is about to stop, and will not lead                   |
-| `SNAPSHOT_*`  | see `respkv.raft.snapshot`                                             |
-| `INTRODUCE`   | question, life, standing; see `respkv.raft.rejoin`                 |
-| `INTRODUCED`  | question (echoed), known_otherwise, term, last index of a leader or -1 |
-| `PATIENCE`    | term, seconds for which its leader may say nothing                     |
-
-`sent` is the sender's own clock in seconds and means nothing to the receiver, who only echoes it.
+Each message is a named tuple that starts with its kind and its shard, and travels as a MessagePack array of its fields.
+Nodes of an earlier version close the link on any other shape, so the fields are frozen. `respkv.raft.validation`
+enforces the annotated ranges on receipt.
 """
 
-from typing import Any
+from __future__ import annotations
 
-APPEND = 0
-ACK = 1
-VOTE = 2
-VOTED = 3
-PREVOTE = 4
-PREVOTED = 5
-TIMEOUT_NOW = 6
-ASIDE = 7
-SNAPSHOT_BEGIN = 8
-SNAPSHOT_CHUNK = 9
-SNAPSHOT_END = 10
-SNAPSHOT_ACK = 11
-INTRODUCE = 12
-INTRODUCED = 13
-PATIENCE = 14
+from typing import Annotated, Final, Literal, NamedTuple
 
-REPLICA_KIND_MAX = PATIENCE  # up to here messages are between replicas of a shard
+import msgspec
 
-Message = tuple[Any, ...]
+from respkv.net.schema import Count, Seconds
+from respkv.raft.log import Standing
+
+APPEND: Final = 0
+ACK: Final = 1
+VOTE: Final = 2
+VOTED: Final = 3
+PREVOTE: Final = 4
+PREVOTED: Final = 5
+TIMEOUT_NOW: Final = 6
+ASIDE: Final = 7
+SNAPSHOT_BEGIN: Final = 8
+SNAPSHOT_CHUNK: Final = 9
+SNAPSHOT_END: Final = 10
+SNAPSHOT_ACK: Final = 11
+INTRODUCE: Final = 12
+INTRODUCED: Final = 13
+PATIENCE: Final = 14
+
+REPLICA_KIND_MAX: Final = PATIENCE  # higher kinds belong to other components
+
+_Command = Annotated[bytes, msgspec.Meta(min_length=1)]
+_FileName = Annotated[str, msgspec.Meta(pattern=r"^[0-9A-Za-z][0-9A-Za-z._-]{0,99}\Z")]
+_CountOrMinusOne = Annotated[int, msgspec.Meta(ge=-1, lt=1 << 62)]
+
+
+class Append(NamedTuple):
+    """Raft's AppendEntries request; without entries it is a heartbeat.
+
+    `commit` is the index up to which the follower may apply. `sent` is the leader's clock, which the follower only
+    echoes. Each entry is (command, index, term).
+    """
+
+    kind: Literal[0]
+    shard: Count
+    term: Count
+    commit: Count
+    prev_index: Count
+    prev_term: Count
+    sent: Seconds
+    entries: list[tuple[_Command, Count, Count]]
+
+
+class Ack(NamedTuple):
+    """The response to the `Append` that was sent at `sent`.
+
+    With `success`, the follower's log matches and is durable below `next_index`. With `reset`, the leader must resend
+    from `next_index`. With neither, the response only tells the leader that a later term exists.
+    """
+
+    kind: Literal[1]
+    shard: Count
+    term: Count
+    next_index: Count
+    success: bool
+    reset: bool
+    sent: Seconds
+
+
+class Vote(NamedTuple):
+    """Raft's RequestVote. `forced` marks an election that the leader requested with `TimeoutNow`."""
+
+    kind: Literal[2]
+    shard: Count
+    term: Count
+    last_index: Count
+    last_term: Count
+    forced: bool
+
+
+class Voted(NamedTuple):
+    """A granted vote. A refused vote gets no response."""
+
+    kind: Literal[3]
+    shard: Count
+    term: Count
+
+
+class Prevote(NamedTuple):
+    """Asks whether the receiver would vote for the sender in `term`."""
+
+    kind: Literal[4]
+    shard: Count
+    term: Count
+    last_index: Count
+    last_term: Count
+
+
+class Prevoted(NamedTuple):
+    """The response to a `Prevote`. `term` is the requested term if granted, and otherwise the sender's own."""
+
+    kind: Literal[5]
+    shard: Count
+    term: Count
+    granted: bool
+
+
+class TimeoutNow(NamedTuple):
+    """Tells the target of a leadership transfer to campaign immediately."""
+
+    kind: Literal[6]
+    shard: Count
+    term: Count
+
+
+class Aside(NamedTuple):
+    """Announces that the sender is shutting down and will not accept leadership."""
+
+    kind: Literal[7]
+    shard: Count
+
+
+class SnapshotBegin(NamedTuple):
+    """Starts the snapshot transfer numbered `transfer`. Each file is (name, size in bytes).
+
+    The number of files is limited because the receiver holds a descriptor open for each.
+    """
+
+    kind: Literal[8]
+    shard: Count
+    transfer: Count
+    term: Count
+    last_index: Count
+    last_term: Count
+    files: Annotated[list[tuple[_FileName, Count]], msgspec.Meta(min_length=1, max_length=4096)]
+
+
+class SnapshotChunk(NamedTuple):
+    """Chunk `number` of a transfer: the bytes at `offset` of the file at `position` in `SnapshotBegin.files`."""
+
+    kind: Literal[9]
+    shard: Count
+    transfer: Count
+    number: Count
+    position: Count
+    offset: Count
+    data: bytes
+
+
+class SnapshotEnd(NamedTuple):
+    """Ends a transfer that consisted of `chunks` chunks."""
+
+    kind: Literal[10]
+    shard: Count
+    transfer: Count
+    chunks: Count
+
+
+class SnapshotAck(NamedTuple):
+    """The number of chunks received in order, plus one once the snapshot is installed; -1 aborts the transfer."""
+
+    kind: Literal[11]
+    shard: Count
+    transfer: Count
+    chunks: _CountOrMinusOne
+
+
+class Introduce(NamedTuple):
+    """Reports the incarnation of the sender's journal and its voter status. See `respkv.raft.rejoin`."""
+
+    kind: Literal[12]
+    shard: Count
+    request: Count
+    incarnation: Annotated[str, msgspec.Meta(min_length=1, max_length=100)]
+    status: Annotated[int, msgspec.Meta(ge=int(min(Standing)), le=int(max(Standing)))]
+
+
+class Introduced(NamedTuple):
+    """The response to the `Introduce` numbered `request`.
+
+    `knows_other` is true if the requester claims to be new but the sender has recorded another incarnation of it.
+    `last_index` is the end of the sender's log if it is the leader, and otherwise -1.
+    """
+
+    kind: Literal[13]
+    shard: Count
+    request: Count
+    knows_other: bool
+    term: Count
+    last_index: _CountOrMinusOne
+
+
+class Patience(NamedTuple):
+    """Extends the followers' election timeout, because their leader may be silent for `seconds`."""
+
+    kind: Literal[14]
+    shard: Count
+    term: Count
+    seconds: Annotated[int, msgspec.Meta(ge=0, le=60)]
+
+
+GroupMessage = Append | Ack | Vote | Voted | Prevote | Prevoted | TimeoutNow | Aside | Patience
+SnapshotMessage = SnapshotBegin | SnapshotChunk | SnapshotEnd
+Message = GroupMessage | SnapshotMessage | SnapshotAck | Introduce | Introduced

@@ -47,7 +47,7 @@ import structlog
 from respkv.raft.group import Clock, Group
 from respkv.raft.identity import Identity
 from respkv.raft.log import Standing
-from respkv.raft.messages import INTRODUCE, INTRODUCED, Message
+from respkv.raft.messages import INTRODUCE, INTRODUCED, Introduce, Introduced, Message
 
 log = structlog.get_logger()
 
@@ -119,20 +119,22 @@ class Membership:
         """Tells `peer` who this is and asks what it knows; for each new link, too."""
         if self._group.log.state_durable:  # what is claimed must be true after a crash
             self._question += 1
-            self._send(peer, (INTRODUCE, self._group.shard, self._question, self._identity.life, int(self.standing)))
+            self._send(
+                peer, Introduce(INTRODUCE, self._group.shard, self._question, self._identity.life, int(self.standing))
+            )
 
     # -- messages
 
-    def receive(self, peer: str, message: Message) -> None:
+    def receive(self, peer: str, message: Introduce | Introduced) -> None:
         if peer not in self._others:
             return
-        if message[0] == INTRODUCE:
-            self._on_introduce(peer, *message[2:])
-        elif self._since <= message[2] <= self._question:
-            self._on_introduced(peer, *message[3:])
+        if message.kind == INTRODUCE:
+            self._on_introduce(peer, message)
+        elif self._since <= message.request <= self._question:
+            self._on_introduced(peer, message)
 
-    def _on_introduce(self, peer: str, question: int, life: str, standing: int) -> None:
-        group = self._group
+    def _on_introduce(self, peer: str, message: Introduce) -> None:
+        group, life, standing = self._group, message.incarnation, message.status
         known_otherwise = self._identity.met(group.shard, peer) not in {None, life} and standing == Standing.NEW
         if not known_otherwise:
             self._identity.meet(group.shard, peer, life)
@@ -141,15 +143,15 @@ class Membership:
         else:
             group.learners.add(peer)
         last = group.log.last_index if group.leader else -1
-        self._send(peer, (INTRODUCED, group.shard, question, known_otherwise, group.term, last))
+        self._send(peer, Introduced(INTRODUCED, group.shard, message.request, known_otherwise, group.term, last))
 
-    def _on_introduced(self, peer: str, known_otherwise: bool, term: int, last: int) -> None:
-        self._terms[peer] = term
+    def _on_introduced(self, peer: str, message: Introduced) -> None:
+        self._terms[peer] = message.term
         standing = self.standing
         if standing is Standing.NEW:
-            self._on_known(peer, known_otherwise)
-        elif standing is Standing.LEARNER and last >= 0:
-            self._target = (term, last)
+            self._on_known(peer, message.knows_other)
+        elif standing is Standing.LEARNER and message.last_index >= 0:
+            self._target = (message.term, message.last_index)
             self._check_target()
         if self.standing is Standing.STRANGER and len(self._terms) == len(self._others):
             self._end_strangeness()

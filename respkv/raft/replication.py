@@ -21,7 +21,7 @@ from pysyncobj.node import Node
 
 from respkv.raft.clock import NEVER, Clock
 from respkv.raft.log import Entry, ShardLog
-from respkv.raft.messages import APPEND, Message
+from respkv.raft.messages import APPEND, Append, Message
 from respkv.raft.pysyncobj_adapter import Core
 
 WINDOW_BYTES = 8 << 20
@@ -166,7 +166,7 @@ class Sending:
         # yet.
         core = self._core
         self._told = max(core.applied, self.promised)
-        self._send(name, (APPEND, self._shard, core.term, self._told, prev_index, prev_term, now, entries))
+        self._send(name, Append(APPEND, self._shard, core.term, self._told, prev_index, prev_term, now, entries))
 
     # -- back
 

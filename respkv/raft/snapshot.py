@@ -31,7 +31,18 @@ import structlog
 
 from respkv.fileio.disk import DIRECTORY_MODE, Disk, is_no_room
 from respkv.net.schema import BadMessage
-from respkv.raft.messages import SNAPSHOT_ACK, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END, Message
+from respkv.raft.messages import (
+    SNAPSHOT_ACK,
+    SNAPSHOT_BEGIN,
+    SNAPSHOT_CHUNK,
+    SNAPSHOT_END,
+    Message,
+    SnapshotAck,
+    SnapshotBegin,
+    SnapshotChunk,
+    SnapshotEnd,
+    SnapshotMessage,
+)
 
 log = structlog.get_logger()
 
@@ -72,7 +83,7 @@ class SnapshotSender:
         self._chunks = self._read_chunks()
         self._ended = False
         files = [(file.name, file.length) for file in source.files]
-        self._send((SNAPSHOT_BEGIN, shard, transfer, term, source.index, source.term, files))
+        self._send(SnapshotBegin(SNAPSHOT_BEGIN, shard, transfer, term, source.index, source.term, files))
 
     def _read_chunks(self) -> Any:
         for position, file in enumerate(self.source.files):
@@ -100,10 +111,10 @@ class SnapshotSender:
                 return
             if chunk is None:
                 self._ended = True
-                self._send((SNAPSHOT_END, self._shard, self._transfer, self._sent))
+                self._send(SnapshotEnd(SNAPSHOT_END, self._shard, self._transfer, self._sent))
                 break
             position, offset, data = chunk
-            self._send((SNAPSHOT_CHUNK, self._shard, self._transfer, self._sent, position, offset, data))
+            self._send(SnapshotChunk(SNAPSHOT_CHUNK, self._shard, self._transfer, self._sent, position, offset, data))
             self._sent += 1
         if self._ended and self._acknowledged > self._sent:
             self.delivered = True
@@ -172,11 +183,11 @@ class SnapshotReceiver:
         """Whether a snapshot is on its way here."""
         return self._incoming is not None
 
-    def receive(self, peer: str, message: Message, applied: int) -> None:
+    def receive(self, peer: str, message: SnapshotMessage, applied: int) -> None:
         """Takes a message of the leader. Raises OSError from the disk, unless that is only full."""
-        kind, _, transfer, *rest = message
-        if kind == SNAPSHOT_BEGIN:
-            self._begin(peer, transfer, rest, applied)
+        transfer = message.transfer
+        if message.kind == SNAPSHOT_BEGIN:
+            self._begin(peer, message, applied)
             return
         incoming = self._incoming
         if incoming is None or (incoming.peer, incoming.transfer) != (peer, transfer):
@@ -184,18 +195,18 @@ class SnapshotReceiver:
         elif incoming.index <= applied:  # another leader was faster: never go back
             self._answer(peer, transfer, -1)
             self.drop()
-        elif kind == SNAPSHOT_CHUNK:
-            self._chunk(incoming, *rest)
-        elif kind == SNAPSHOT_END:
-            self._end(incoming, rest[0])
+        elif message.kind == SNAPSHOT_CHUNK:
+            self._chunk(incoming, message)
+        else:
+            self._end(incoming, message.chunks)
 
     def outrun(self, applied: int) -> None:
         """Forgets a transfer that has become pointless: its leader is none any more, and another one was faster."""
         if self._incoming is not None and self._incoming.index <= applied:
             self.drop()
 
-    def _begin(self, peer: str, transfer: int, fields: list[Any], applied: int) -> None:
-        _, index, index_term, files = fields
+    def _begin(self, peer: str, message: SnapshotBegin, applied: int) -> None:
+        transfer, index, files = message.transfer, message.last_index, message.files
         for name, _ in files:
             if "/" in name or name.startswith("."):
                 raise BadMessage(f"a snapshot may not contain {name!r}")
@@ -205,7 +216,7 @@ class SnapshotReceiver:
             return
         lengths = [size for _, size in files]
         log.info("snapshot_receiving", shard=self._shard, peer=peer, index=index, bytes=sum(lengths))
-        incoming = self._incoming = _Incoming(peer, transfer, index, index_term, [], lengths)
+        incoming = self._incoming = _Incoming(peer, transfer, index, message.last_term, [], lengths)
         if not self._has_room(incoming, sum(lengths)):
             return
         try:
@@ -217,9 +228,10 @@ class SnapshotReceiver:
             return
         self._answer(peer, transfer, 0)
 
-    def _chunk(self, incoming: _Incoming, number: int, position: int, offset: int, data: bytes) -> None:
+    def _chunk(self, incoming: _Incoming, chunk: SnapshotChunk) -> None:
+        position, offset, data = chunk.position, chunk.offset, chunk.data
         if (
-            (number, position, offset) != (incoming.received, incoming.position, incoming.offset)
+            (chunk.number, position, offset) != (incoming.received, incoming.position, incoming.offset)
             or incoming.complete
             or offset + len(data) > incoming.lengths[position]
         ):
@@ -274,7 +286,7 @@ class SnapshotReceiver:
         self.drop()
 
     def _answer(self, peer: str, transfer: int, chunks: int) -> None:
-        self._send(peer, (SNAPSHOT_ACK, self._shard, transfer, chunks))
+        self._send(peer, SnapshotAck(SNAPSHOT_ACK, self._shard, transfer, chunks))
 
     def drop(self, peer: str | None = None) -> None:
         """Forgets the transfer under way (if it is from `peer`) and what it has left on the disk."""

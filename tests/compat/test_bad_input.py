@@ -17,7 +17,7 @@ import pytest
 
 from respkv.cluster.codec import encode
 from respkv.cluster.handshake import Handshake
-from respkv.cluster.link import HELLO
+from respkv.cluster.messages import HELLO
 from respkv.cluster.topology import Topology
 from respkv.config import load
 from respkv.fileio.checksum import crc32

@@ -14,7 +14,8 @@ from respkv.acl.user import User
 from respkv.cluster.codec import decode, encode
 from respkv.cluster.frames import FRAGMENT, LAST, RAW
 from respkv.cluster.handshake import MAGIC, Handshake, HandshakeError
-from respkv.cluster.link import HELLO, LEAVING, LEFT, PING, Link
+from respkv.cluster.link import Link
+from respkv.cluster.messages import HELLO, LEAVING, LEFT, PING
 from respkv.cluster.peers import Peers
 from respkv.cluster.slots import slot_of
 from respkv.cluster.topology import Node, Shard, Topology
@@ -179,7 +180,7 @@ def frames_after_the_handshake(rng: Random) -> None:
     link.data_received(other.take_output())
     assert link._handshake is not None
     other.feed(link._handshake._nonce + link._handshake._proof(b"acceptor"))
-    hello: Any = [HELLO, "n2", *peers.hello[1:]]
+    hello: Any = [HELLO, "n2", *peers.hello[2:]]
     if rng.randrange(3) == 0:
         hello = bend(rng, hello)
     stream = other.take_output() + frame(encode([hello]))

@@ -30,7 +30,7 @@ from respkv.raft.group import Group
 from respkv.raft.journal import Journal
 from respkv.raft.lease import Lease
 from respkv.raft.log import ShardLog
-from respkv.raft.messages import ACK
+from respkv.raft.messages import ACK, Ack, Append
 from respkv.raft.pysyncobj_adapter import Core
 from respkv.raft.replication import Sending
 from respkv.server.clients import pipeline
@@ -295,8 +295,7 @@ def acks_of_any_term(replace: Callable[..., None]) -> None:
     original = group_module._RECEIVERS[ACK]
 
     def on_ack(self: Group, name: str, message: Any) -> None:
-        kind, shard, term, *rest = message
-        original(self, name, (kind, shard, max(term, self.term), *rest))
+        original(self, name, message._replace(term=max(message.term, self.term)))
 
     replace(group_module._RECEIVERS, ACK, on_ack)
 
@@ -310,7 +309,7 @@ def ack_before_sync(replace: Callable[..., None]) -> None:
             original(self, name, next_index)
             return
         next_index = min(next_index, self.verified + 1)
-        self._send(name, (ACK, self._shard, self._core.term, next_index, True, False, self._echo))
+        self._send(name, Ack(ACK, self._shard, self._core.term, next_index, True, False, self._echo))
 
     replace(Receiving, "acknowledge", acknowledge)
 
@@ -348,7 +347,7 @@ def commit_by_unverified_append(replace: Callable[..., None]) -> None:
     take, on_append = Core.take, Receiving.on_append
 
     def remember(self: Receiving, name: str, message: Any) -> None:
-        self._core.told_commit = message[3]
+        self._core.told_commit = message.commit
         on_append(self, name, message)
 
     def pass_on(self: Core, name: str, message: dict[str, Any]) -> None:
@@ -538,7 +537,7 @@ def own_clock(replace: Callable[..., None]) -> None:
 
 @mutation("an entry from a clock that was ahead stops the time of its shard", **_WRONG_CLOCKS, wall_skew_s=1000.0)
 def time_waits_for_clocks(replace: Callable[..., None]) -> None:
-    replace(ShardTime, "now_ms", lambda self: max(self._cask.clock_ms, self._unix_ms()))
+    replace(ShardTime, "now_ms", lambda self: max(self._engine.clock_ms, self._unix_ms()))
 
 
 @mutation("a leader goes by its own wall clock", **_WRONG_CLOCKS, wall_skew_s=1000.0, one_wrong_clock=True, drift=0.0)
@@ -590,9 +589,8 @@ def torn_tail_accepted(replace: Callable[..., None]) -> None:
 def judges_what_will_be_refused(replace: Callable[..., None]) -> None:
     original = validation.check_append
 
-    def check(log: ShardLog, message: list[Any], *rest: Any) -> None:
-        *head, _, _, sent, entries = message
-        original(log, [*head, log.base_index, log.term_at(log.base_index), sent, entries], *rest)
+    def check(log: ShardLog, message: Append, *rest: Any) -> None:
+        original(log, message._replace(prev_index=log.base_index, prev_term=log.term_at(log.base_index)), *rest)
 
     replace(replica_module, "check_append", check)
 

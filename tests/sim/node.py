@@ -12,7 +12,7 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from respkv.cluster.link import PING
+from respkv.cluster.messages import PING, Ping, PingWithClaim, parse_ping
 from respkv.cluster.peers import Gate
 from respkv.cluster.timeofday import wall_ms
 from respkv.config import Config
@@ -132,19 +132,20 @@ class SimPeers:
 
     def ping(self) -> None:
         for peer in self.links:
-            self.send(peer, (PING, wall_ms()))
+            self.send(peer, Ping(PING, wall_ms()))
 
     def receive(self, peer: str, message: Any) -> None:
         if message[0] == PING:
-            self._core.time_of_day.heard(peer, message[1])
-            self.gate.heard(peer, message[2] if len(message) > 2 else None)
+            unix_ms, claim = parse_ping(message)
+            self._core.time_of_day.heard(peer, unix_ms)
+            self.gate.heard(peer, claim)
         elif peer in self.links:
             self._core.deliver(peer, message)
 
     # -- called by the gate
 
     def present(self, name: str, claim: bytes) -> None:
-        self._node.world.network.post(self._node.name, name, [(PING, wall_ms(), claim)])
+        self._node.world.network.post(self._node.name, name, [PingWithClaim(PING, wall_ms(), claim)])
 
     def unblock(self, name: str) -> None:
         if self._node.own_directory is not None:

@@ -10,6 +10,7 @@ from respkv.raft.journal import Journal
 from respkv.raft.log import Standing
 from respkv.raft.messages import INTRODUCE
 from respkv.raft.rejoin import Membership
+from respkv.raft.validation import check
 from tests.support.raft_world import SEGMENT_BYTES, World, WorldNode
 
 LOSSES = ("journal", "data", "both", "running")
@@ -62,7 +63,7 @@ class ForgetfulNode(WorldNode):
 
     def receive(self, peer: str, message: Any) -> None:
         if message[0] >= INTRODUCE:
-            self.membership.receive(peer, message)
+            self.membership.receive(peer, check(message))
             self.wake()
         else:
             super().receive(peer, message)

@@ -29,6 +29,7 @@ from respkv.raft.chunking import LAST, LAST_HEAD_BYTES, PIECE
 from respkv.raft.group import Clock, Group, Timing
 from respkv.raft.journal import Journal
 from respkv.raft.messages import APPEND, SNAPSHOT_ACK
+from respkv.raft.validation import check
 from respkv.reply import RespError
 from respkv.shard.handle import Proposer
 from respkv.shard.pipeline.batcher import Caller
@@ -341,7 +342,7 @@ class WorldNode:
 
     def receive(self, peer: str, message: Any) -> None:
         if message[0] <= SNAPSHOT_ACK:
-            self.group.receive(peer, message)
+            self.group.receive(peer, check(message))
         elif self.proposer is not None:
             self.proposer.receive(peer, message)
         self.wake()

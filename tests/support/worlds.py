@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from respkv.raft.group import Clock
-from respkv.raft.messages import ACK, APPEND
+from respkv.raft.messages import ACK, APPEND, Append
 from respkv.reply import RespError
 from respkv.shard.protocol.transaction import Watched
 from tests.support.raft_world import Client, World, WorldNode
@@ -40,7 +40,7 @@ def last_ack(world: World, source: str) -> Any:
 
 
 def append(world: World, leader: WorldNode, prev: tuple[int, int], entries: list[Any], commit: int = 0) -> Any:
-    return (APPEND, 0, leader.group.term, commit, *prev, world.now, entries)
+    return Append(APPEND, 0, leader.group.term, commit, *prev, world.now, entries)
 
 
 def outcome(client: Client, token: int = 0) -> str:

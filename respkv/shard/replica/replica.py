@@ -21,7 +21,14 @@ from respkv.raft.group import Group, Timing
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.raft.log import Standing
-from respkv.raft.messages import APPEND, INTRODUCE, INTRODUCED, PATIENCE, SNAPSHOT_ACK, SNAPSHOT_BEGIN, Message
+from respkv.raft.messages import (
+    APPEND,
+    SNAPSHOT_ACK,
+    GroupMessage,
+    Introduce,
+    Introduced,
+    Message,
+)
 from respkv.raft.rejoin import Membership
 from respkv.raft.snapshot import SnapshotReceiver
 from respkv.raft.validation import check
@@ -202,22 +209,21 @@ class Replica:
         if self.damage is not None and not self.store.is_only_replica:
             self._prepare_repair()
 
-    def receive(self, peer: str, message: Message) -> None:
+    def receive(self, peer: str, fields: list[Any]) -> None:
         """A Raft or snapshot message from the replica on `peer`.
 
         Raises:
             BadMessage: nothing has changed; the link to `peer` is to be broken.
             LogDivergence: the node must stop.
         """
-        check(message)
-        kind = message[0]
-        if kind == APPEND and message[7]:
-            check_append(self.group.log, message, self.machine.can_run, self.proposer.applying.keep_decoded)
-        if kind in (INTRODUCE, INTRODUCED):
-            self.membership.receive(peer, message)
-        elif kind < SNAPSHOT_BEGIN or kind == PATIENCE:
+        message = check(fields)
+        if isinstance(message, GroupMessage):
+            if message.kind == APPEND and message.entries:
+                check_append(self.group.log, message, self.machine.can_run, self.proposer.applying.keep_decoded)
             self.group.receive(peer, message)
-        elif kind == SNAPSHOT_ACK:
+        elif isinstance(message, Introduce | Introduced):
+            self.membership.receive(peer, message)
+        elif message.kind == SNAPSHOT_ACK:
             self.snapshots.acknowledged(peer, message)
         elif self.membership.standing <= Standing.LEARNER:
             try:

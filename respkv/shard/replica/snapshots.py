@@ -15,7 +15,7 @@ from typing import Any
 import structlog
 
 from respkv.raft.group import Group
-from respkv.raft.messages import Message
+from respkv.raft.messages import Message, SnapshotAck
 from respkv.raft.snapshot import SnapshotSender
 from respkv.storage.engine import Engine
 
@@ -84,11 +84,11 @@ class Snapshots:
             transfer = random.getrandbits(48)
             self.senders[peer] = SnapshotSender(group.shard, transfer, group.term, source, send, self._now())
 
-    def acknowledged(self, peer: str, message: Message) -> None:
+    def acknowledged(self, peer: str, message: SnapshotAck) -> None:
         """Takes a SNAPSHOT_ACK."""
         sender = self.senders.get(peer)
         if sender is not None:
-            sender.acknowledged(message[2], message[3], self._now())
+            sender.acknowledged(message.transfer, message.chunks, self._now())
 
     def drop(self, peer: str) -> None:
         """The link to `peer` is gone, and with it the transfer. It need not wait when it is back."""

@@ -20,7 +20,7 @@ from respkv.cluster import link as link_module
 from respkv.cluster.codec import decode, encode
 from respkv.cluster.frames import FRAGMENT_BYTES, LONG_BYTES, FrameReader, Parts
 from respkv.cluster.handshake import Handshake
-from respkv.cluster.link import HELLO, PING
+from respkv.cluster.messages import HELLO, PING
 from respkv.cluster.peers import LEAVE_S, Peers
 from respkv.cluster.topology import Node, Topology
 
@@ -121,7 +121,7 @@ class Stranger:
         return self
 
     async def hello(self, end: End, name: str) -> Stranger:
-        self.writer.write(frame([[HELLO, name, *end.peers.hello[1:]]]))
+        self.writer.write(frame([[HELLO, name, *end.peers.hello[2:]]]))
         await until(lambda: name in end.peers.links)
         return self
 
@@ -252,7 +252,7 @@ async def test_a_link_that_does_not_begin_with_a_short_hello_is_broken(first: by
 @in_a_loop
 async def test_a_node_that_is_not_of_this_cluster_as_we_know_it_is_refused(what: str) -> None:
     end = End(topology(free_ports(2)), "n2")
-    _, cluster, fingerprint, agreement = end.peers.hello
+    _, _, cluster, fingerprint, agreement = end.peers.hello
     hello = [HELLO, "n1", cluster, fingerprint, agreement]
     wrong = {"name": (1, "n9"), "itself": (1, "n2"), "cluster": (2, "x"), "fingerprint": (3, "0"), "agreement": (4, "")}
     position, value = wrong[what]
@@ -410,7 +410,7 @@ async def test_a_second_link_of_a_node_replaces_the_first_and_is_told_as_broken_
         old = await (await Stranger().dial(end.port)).hello(end, "n1")
         first = end.peers.links["n1"]
         new = await Stranger().dial(end.port)
-        new.writer.write(frame([[HELLO, "n1", *end.peers.hello[1:]], [20, 0, b"with the hello"]]))
+        new.writer.write(frame([[HELLO, "n1", *end.peers.hello[2:]], [20, 0, b"with the hello"]]))
         await until(lambda: end.peers.links["n1"] is not first)
         assert await old.ended()
         old.close()

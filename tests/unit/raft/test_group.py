@@ -13,7 +13,7 @@ import pytest
 
 from respkv.raft import replication as sending
 from respkv.raft.group import LogDivergence, Timing
-from respkv.raft.messages import ACK, APPEND, PREVOTE, PREVOTED, VOTE, VOTED
+from respkv.raft.messages import ACK, APPEND, PREVOTE, PREVOTED, VOTE, VOTED, Ack, Append, Vote, Voted
 from tests.support.raft_world import World
 from tests.support.worlds import append, applied, last_ack, worlds
 
@@ -207,7 +207,7 @@ def test_a_restarted_replica_votes_for_no_second_candidate_of_the_term(
     world.run(2 * MIN)
     last = voter.group.log[-1]
     term = voter.group.term + 5
-    voter.group.receive("a", (VOTE, 0, term, last[1], last[2], False))
+    voter.group.receive("a", Vote(VOTE, 0, term, last[1], last[2], False))
     if power_cut:
         voter.disk.pending.clear()  # nothing was flushed yet: nothing may have been said either
     else:
@@ -218,7 +218,7 @@ def test_a_restarted_replica_votes_for_no_second_candidate_of_the_term(
     voter.start()
     world.run(1.1 * MIN)
     world.sent.clear()
-    voter.group.receive("b", (VOTE, 0, term, last[1] + 9, last[2], False))
+    voter.group.receive("b", Vote(VOTE, 0, term, last[1] + 9, last[2], False))
     world.run(0.1)
     said = [message for source, _, message in world.sent if source == "c" and message[0] == VOTED]
     assert bool(said) is power_cut
@@ -234,8 +234,8 @@ def test_a_vote_held_back_for_the_disk_is_dropped_when_the_term_has_passed(make:
     voter.journal.sync_request = lambda descriptors, sequence: None
     last, term = voter.group.log[-1], voter.group.term
     world.record = True
-    voter.group.receive("a", (VOTE, 0, term + 5, last[1], last[2], False))
-    voter.group.receive("b", (VOTE, 0, term + 6, last[1], last[2], False))
+    voter.group.receive("a", Vote(VOTE, 0, term + 5, last[1], last[2], False))
+    voter.group.receive("b", Vote(VOTE, 0, term + 6, last[1], last[2], False))
     voter.journal.sync_request = voter._sync_wanted
     world.run(0.05)
     votes = [(target, message[2]) for source, target, message in world.sent if message[0] == VOTED]
@@ -254,8 +254,8 @@ def test_an_acknowledgement_of_another_term_counts_for_nothing(make: Callable[..
     index = world.write(b"x")
     world.run(0.05)
     for term in range(leader.group.term):
-        leader.group.receive("b", (ACK, 0, term, index + 1, True, False, world.now))
-        leader.group.receive("c", (ACK, 0, term, index + 1, True, False, world.now))
+        leader.group.receive("b", Ack(ACK, 0, term, index + 1, True, False, world.now))
+        leader.group.receive("c", Ack(ACK, 0, term, index + 1, True, False, world.now))
     world.run(0.05)
     assert leader.group.commit < index
     assert leader.group.confirmed < world.now - 0.05
@@ -264,7 +264,7 @@ def test_an_acknowledgement_of_another_term_counts_for_nothing(make: Callable[..
 def test_an_acknowledgement_beyond_the_log_is_dropped(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
-    leader.group.receive("b", (ACK, 0, leader.group.term, 1000, True, False, world.now))
+    leader.group.receive("b", Ack(ACK, 0, leader.group.term, 1000, True, False, world.now))
     world.write(b"x")
     world.settle()
     assert all(applied(node) == [b"x"] for node in world.nodes.values())
@@ -276,7 +276,7 @@ def test_a_refusal_of_an_old_term_confirms_nothing(make: Callable[..., World]) -
     world.intercept = lambda source, target, message: False
     world.settle(0.2)
     before = leader.group.confirmed
-    leader.group.receive("b", (ACK, 0, leader.group.term, 0, False, False, world.now))
+    leader.group.receive("b", Ack(ACK, 0, leader.group.term, 0, False, False, world.now))
     assert leader.group.confirmed == before
 
 
@@ -294,12 +294,12 @@ def test_entries_of_an_earlier_term_are_not_committed_by_counting_their_copies(m
     other = "b" if new.name == "c" else "c"
     assert new.group.term > 1
     assert new.group.log.term_at(index) == 1
-    new.group.receive(other, (ACK, 0, new.group.term, index + 1, True, False, world.now))
+    new.group.receive(other, Ack(ACK, 0, new.group.term, index + 1, True, False, world.now))
     world.run(0.05)
     assert new.group.commit < index
     new.group.tick()
     assert new.group.commit < index
-    new.group.receive(other, (ACK, 0, new.group.term, index + 2, True, False, world.now))
+    new.group.receive(other, Ack(ACK, 0, new.group.term, index + 2, True, False, world.now))
     world.run(0.05)
     assert new.group.commit == index + 1
 
@@ -316,7 +316,7 @@ def test_an_acknowledgement_of_the_first_of_two_messages_does_not_send_the_secon
     world.write(b"2")
     world.run(0.005)
     world.record = True
-    leader.group.receive("b", (ACK, 0, leader.group.term, first + 1, True, False, world.now))
+    leader.group.receive("b", Ack(ACK, 0, leader.group.term, first + 1, True, False, world.now))
     world.run(0.005)
     assert list(world.appends()) == []
 
@@ -331,7 +331,7 @@ def test_a_new_leader_is_told_only_what_was_verified_against_its_own_log(make: C
     world.record = True
     world.intercept = lambda source, target, message: False
     early = log[4]
-    follower.group.receive(other.name, (APPEND, 0, leader.group.term + 1, 0, *early[1:], world.now, []))
+    follower.group.receive(other.name, Append(APPEND, 0, leader.group.term + 1, 0, *early[1:], world.now, []))
     world.run(0.05)
     assert last_ack(world, follower.name)[3] == early[1] + 1
 
@@ -343,9 +343,9 @@ def test_a_vote_that_arrives_twice_counts_once(make: Callable[..., World]) -> No
     candidate = world.nodes["a"]
     world.run_until(lambda: candidate.group.term == 1)
     for _ in range(10):
-        candidate.group.receive("b", (VOTED, 0, 1))
+        candidate.group.receive("b", Voted(VOTED, 0, 1))
     assert not candidate.group.leader
-    candidate.group.receive("c", (VOTED, 0, 1))
+    candidate.group.receive("c", Voted(VOTED, 0, 1))
     assert candidate.group.leader
 
 
@@ -354,7 +354,7 @@ def test_a_vote_of_an_earlier_term_does_not_count(make: Callable[..., World]) ->
     world.intercept = lambda source, target, message: message[0] in {PREVOTE, PREVOTED, VOTE}
     candidate = world.nodes["a"]
     world.run_until(lambda: candidate.group.term == 2)
-    candidate.group.receive("b", (VOTED, 0, 1))
+    candidate.group.receive("b", Voted(VOTED, 0, 1))
     assert not candidate.group.leader
 
 
@@ -367,7 +367,7 @@ def test_an_acknowledgement_that_comes_late_or_twice_steps_nothing_back(make: Ca
     world.settle(0.2)
     world.record = True
     for old in (2, index - 5, index + 1):
-        leader.group.receive("b", (ACK, 0, leader.group.term, old, True, False, world.now))
+        leader.group.receive("b", Ack(ACK, 0, leader.group.term, old, True, False, world.now))
     leader.wake()
     world.run(0.05)
     assert list(world.appends()) == []
@@ -558,14 +558,12 @@ def test_a_leader_that_contradicts_an_applied_entry_is_not_believed(make: Callab
     follower = world.followers()[0]
     other = [b"\0other", index, leader.group.term + 1]
     log = follower.group.log
-    message = list(append(world, leader, (index - 1, log.term_at(index - 1)), [other]))
-    message[2] += 1
+    message = append(world, leader, (index - 1, log.term_at(index - 1)), [other])
     with pytest.raises(LogDivergence, match=str(index)):
-        follower.group.receive(leader.name, tuple(message))
-    message = list(append(world, leader, (index, leader.group.term + 1), []))
-    message[2] += 1
+        follower.group.receive(leader.name, message._replace(term=message.term + 1))
+    message = append(world, leader, (index, leader.group.term + 1), [])
     with pytest.raises(LogDivergence, match=str(index)):
-        follower.group.receive(leader.name, tuple(message))
+        follower.group.receive(leader.name, message._replace(term=message.term + 1))
 
 
 def test_what_makes_no_majority_is_not_worth_a_pump(
@@ -589,10 +587,10 @@ def test_what_makes_no_majority_is_not_worth_a_pump(
     woken: list[None] = []
     monkeypatch.setattr(leader.group, "_wake", lambda: woken.append(None))
     [ack] = [message for message in late if message[3] == index + 1][:1]
-    leader.group.receive(slow.name, (*ack[:3], index, False, True, ack[6]))
+    leader.group.receive(slow.name, Ack(*ack)._replace(next_index=index, success=False, reset=True))
     assert woken, "it lacks an entry"
     woken.clear()
-    leader.group.receive(slow.name, ack)
+    leader.group.receive(slow.name, Ack(*ack))
     assert not woken, "the entry is applied"
     assert leader.group.matched(slow.name) == index, "but it counts"
 
@@ -600,7 +598,7 @@ def test_what_makes_no_majority_is_not_worth_a_pump(
 def test_messages_of_strangers_are_dropped(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
-    leader.group.receive("z", (ACK, 0, 99, 1, True, False, 0.0))
+    leader.group.receive("z", Ack(ACK, 0, 99, 1, True, False, 0.0))
     assert leader.group.leader
 
 

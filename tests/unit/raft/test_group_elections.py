@@ -9,7 +9,20 @@ from typing import Any
 import pytest
 
 from respkv.raft.group import Timing
-from respkv.raft.messages import ACK, APPEND, PREVOTE, PREVOTED, TIMEOUT_NOW, VOTE
+from respkv.raft.messages import (
+    ACK,
+    APPEND,
+    PREVOTE,
+    PREVOTED,
+    TIMEOUT_NOW,
+    VOTE,
+    Ack,
+    Append,
+    Prevote,
+    Prevoted,
+    TimeoutNow,
+    Vote,
+)
 from tests.support.raft_world import World
 from tests.support.worlds import applied, worlds
 
@@ -59,9 +72,9 @@ def test_a_promised_vote_is_worth_nothing_once_the_leader_was_heard_again(make: 
     term = candidate.group.term
     stood = candidate if candidate.group.elections.prevotes else other
     assert stood is candidate or stood is other
-    stood.group.receive(leader.name, (APPEND, 0, term, 0, *stood.group.log[-1][1:], world.now, []))
+    stood.group.receive(leader.name, Append(APPEND, 0, term, 0, *stood.group.log[-1][1:], world.now, []))
     peer = other if stood is candidate else candidate
-    stood.group.receive(peer.name, (PREVOTED, 0, term + 1, True))
+    stood.group.receive(peer.name, Prevoted(PREVOTED, 0, term + 1, True))
     assert stood.group.term == term
 
 
@@ -74,7 +87,7 @@ def test_no_vote_is_given_while_a_leader_was_heard_within_the_minimum_election_t
     world.intercept = lambda source, target, message: source == "test"
     follower = world.followers()[0]
     heard = follower.group.elections.heard
-    request = (VOTE, 0, leader.group.term + 1, 99, 99, False)
+    request = Vote(VOTE, 0, leader.group.term + 1, 99, 99, False)
     world.now = heard + MIN - 0.001
     follower.group.receive("c" if follower.name == "b" else "b", request)
     assert follower.group.term == leader.group.term
@@ -95,11 +108,11 @@ def test_no_vote_is_given_for_the_minimum_election_timeout_after_a_start(make: C
     node.start()
     term = node.group.term
     world.now += MIN - 0.001
-    node.group.receive("b", (VOTE, 0, term + 1, 99, 99, False))
-    node.group.receive("b", (PREVOTE, 0, term + 1, 99, 99))
+    node.group.receive("b", Vote(VOTE, 0, term + 1, 99, 99, False))
+    node.group.receive("b", Prevote(PREVOTE, 0, term + 1, 99, 99))
     assert node.group.term == term
     world.now += 0.002
-    node.group.receive("b", (VOTE, 0, term + 1, 99, 99, False))
+    node.group.receive("b", Vote(VOTE, 0, term + 1, 99, 99, False))
     assert node.group.term == term + 1
 
 
@@ -107,8 +120,8 @@ def test_a_leader_gives_no_vote_and_no_promise(make: Callable[..., World]) -> No
     world = make(3)
     leader = world.leader()
     world.record = True
-    leader.group.receive("b", (VOTE, 0, 50, 99, 99, False))
-    leader.group.receive("b", (PREVOTE, 0, 50, 99, 99))
+    leader.group.receive("b", Vote(VOTE, 0, 50, 99, 99, False))
+    leader.group.receive("b", Prevote(PREVOTE, 0, 50, 99, 99))
     assert leader.group.leader
     assert [message[3] for _, _, message in world.sent if message[0] == PREVOTED] == [False]
 
@@ -124,7 +137,7 @@ def test_a_replica_with_a_shorter_log_is_promised_nothing(make: Callable[..., Wo
     world.sent.clear()
     last = node.group.log[-1]
     for index, term, granted in ((last[1] - 1, last[2], False), (last[1] + 9, last[2] - 1, False), (*last[1:], True)):
-        node.group.receive("a", (PREVOTE, 0, node.group.term + 1, index, term))
+        node.group.receive("a", Prevote(PREVOTE, 0, node.group.term + 1, index, term))
         assert [m for _, _, m in world.sent if m[0] == PREVOTED][-1][3] is granted
 
 
@@ -164,10 +177,10 @@ def test_an_ack_of_a_higher_term_makes_a_leader_step_down_and_a_refused_prevote_
 ) -> None:
     world = make(3)
     leader = world.leader()
-    leader.group.receive("b", (ACK, 0, 40, 1, False, False, world.now))
+    leader.group.receive("b", Ack(ACK, 0, 40, 1, False, False, world.now))
     assert not leader.group.leader
     assert leader.group.term == 40
-    leader.group.receive("b", (PREVOTED, 0, 50, False))
+    leader.group.receive("b", Prevoted(PREVOTED, 0, 50, False))
     assert leader.group.term == 50
 
 
@@ -241,10 +254,10 @@ def test_an_offer_of_another_term_or_of_somebody_else_is_not_taken(make: Callabl
     world.settle(0.3)
     term = leader.group.term
     follower, other = world.followers()
-    follower.group.receive(other.name, (TIMEOUT_NOW, 0, term))
-    follower.group.receive(leader.name, (TIMEOUT_NOW, 0, term - 1))
+    follower.group.receive(other.name, TimeoutNow(TIMEOUT_NOW, 0, term))
+    follower.group.receive(leader.name, TimeoutNow(TIMEOUT_NOW, 0, term - 1))
     assert follower.group.term == term
-    follower.group.receive(leader.name, (TIMEOUT_NOW, 0, term))
+    follower.group.receive(leader.name, TimeoutNow(TIMEOUT_NOW, 0, term))
     assert follower.group.term == term + 1
 
 
@@ -269,7 +282,7 @@ def test_one_that_is_about_to_stop_takes_no_offer_and_gets_none(make: Callable[.
     assert leader.group.may_lead(stopping.name)
     leader.group.transfer(stopping.name)
     stopping.group.elections.stand_aside()
-    stopping.group.receive(leader.name, (TIMEOUT_NOW, 0, term))
+    stopping.group.receive(leader.name, TimeoutNow(TIMEOUT_NOW, 0, term))
     world.run_until(lambda: leader.group.transferring is None, MIN / 2)  # not after an election timeout
     assert stopping.group.term == term
     assert not leader.group.may_lead(stopping.name)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from respkv.raft.group import DRIFT, Timing
-from respkv.raft.messages import ACK, APPEND
+from respkv.raft.messages import ACK, APPEND, Ack
 from tests.support.raft_world import World
 from tests.support.worlds import worlds
 
@@ -42,11 +42,11 @@ def test_the_lease_runs_from_the_time_of_sending_and_is_shorter_than_the_electio
     world.settle(0.3)
     world.intercept = lambda source, target, message: False
     sent = world.now
-    leader.group.receive("b", (ACK, 0, leader.group.term, 2, True, False, sent))
+    leader.group.receive("b", Ack(ACK, 0, leader.group.term, 2, True, False, sent))
     assert leader.group.lease_until == sent + DRIFT * MIN
     assert DRIFT < 1
     world.now += 0.2
-    leader.group.receive("c", (ACK, 0, leader.group.term, 2, True, False, sent - 0.1))
+    leader.group.receive("c", Ack(ACK, 0, leader.group.term, 2, True, False, sent - 0.1))
     assert leader.group.lease_until == sent + DRIFT * MIN
 
 
@@ -60,9 +60,9 @@ def test_only_a_majority_gives_a_lease(make: Callable[..., World], size: int, an
     before = leader.group.lease_until
     assert world.now < before < world.now + MIN
     for name in world.names[1:answers]:
-        leader.group.receive(name, (ACK, 0, leader.group.term, 2, True, False, world.now))
+        leader.group.receive(name, Ack(ACK, 0, leader.group.term, 2, True, False, world.now))
     assert leader.group.lease_until <= before
-    leader.group.receive(world.names[answers], (ACK, 0, leader.group.term, 2, True, False, world.now))
+    leader.group.receive(world.names[answers], Ack(ACK, 0, leader.group.term, 2, True, False, world.now))
     assert leader.group.lease_until == world.now + DRIFT * MIN
 
 

@@ -112,14 +112,14 @@ def a_snapshot_drops_the_log(patch: Patch) -> None:
 
 def terms_of_acknowledgements_are_not_looked_at(patch: Patch) -> None:
     def on_ack(self: Group, name: str, message: Any) -> None:
-        Group._on_ack(self, name, (*message[:2], self.term, *message[3:]))
+        Group._on_ack(self, name, message._replace(term=self.term))
 
     patch.setitem(raft_group._RECEIVERS, ACK, on_ack)
 
 
 def votes_are_not_told_apart(patch: Patch) -> None:
     def on_voted(self: Elections, name: str, message: Any) -> None:
-        self._core.take(name, {"type": "response_vote", "term": message[2]})
+        self._core.take(name, {"type": "response_vote", "term": message.term})
 
     patch.setattr(Elections, "on_voted", on_voted)
 

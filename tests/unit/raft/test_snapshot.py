@@ -14,7 +14,16 @@ from typing import Any
 import pytest
 
 from respkv.fileio.disk import Disk
-from respkv.raft.messages import SNAPSHOT_ACK, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END
+from respkv.raft.messages import (
+    SNAPSHOT_ACK,
+    SNAPSHOT_BEGIN,
+    SNAPSHOT_CHUNK,
+    SNAPSHOT_END,
+    SnapshotAck,
+    SnapshotBegin,
+    SnapshotChunk,
+    SnapshotEnd,
+)
 from respkv.raft.snapshot import (
     CHUNK_BYTES,
     STALLED_S,
@@ -217,14 +226,14 @@ def test_a_chunk_that_is_missing_ends_the_transfer_and_leaves_nothing(transfer: 
 
 def test_a_chunk_beyond_the_end_of_its_file_ends_the_transfer(transfer: Transfer) -> None:
     transfer.receive()
-    transfer.receiver.receive("leader", (SNAPSHOT_CHUNK, 3, 11, 0, 2, 0, b"xy"), 50)
+    transfer.receiver.receive("leader", SnapshotChunk(SNAPSHOT_CHUNK, 3, 11, 0, 2, 0, b"xy"), 50)
     assert transfer.to_leader[-1][3] == -1
     assert not transfer.incoming.exists()
 
 
 def test_an_end_that_counts_other_chunks_ends_the_transfer(transfer: Transfer) -> None:
     transfer.receive()
-    transfer.receiver.receive("leader", (SNAPSHOT_END, 3, 11, 2), 50)
+    transfer.receiver.receive("leader", SnapshotEnd(SNAPSHOT_END, 3, 11, 2), 50)
     assert transfer.to_leader[-1][3] == -1
     assert transfer.installed == []
 
@@ -268,10 +277,10 @@ def test_a_new_transfer_replaces_the_one_under_way_and_the_old_ones_chunks_are_r
     transfer.acknowledge()
     answers: list[Any] = []
     transfer.receiver._send = lambda peer, message: answers.append((peer, message[3])) is None
-    transfer.receiver.receive("other", (SNAPSHOT_BEGIN, 3, 12, 9, 300, 9, [["f", 1]]), 50)
+    transfer.receiver.receive("other", SnapshotBegin(SNAPSHOT_BEGIN, 3, 12, 9, 300, 9, [["f", 1]]), 50)
     transfer.receiver.receive("leader", transfer.to_follower.popleft(), 50)
-    transfer.receiver.receive("other", (SNAPSHOT_CHUNK, 3, 12, 0, 0, 0, b"y"), 50)
-    transfer.receiver.receive("other", (SNAPSHOT_END, 3, 12, 1), 50)
+    transfer.receiver.receive("other", SnapshotChunk(SNAPSHOT_CHUNK, 3, 12, 0, 0, 0, b"y"), 50)
+    transfer.receiver.receive("other", SnapshotEnd(SNAPSHOT_END, 3, 12, 1), 50)
     assert answers == [("other", 0), ("leader", -1), ("other", 1), ("other", 2)]
     assert transfer.installed == [(300, 9)]
     assert transfer.contents == {"f": b"y"}
@@ -290,7 +299,7 @@ def test_a_lost_link_drops_what_came_over_it_and_nothing_else(transfer: Transfer
 def test_file_names_that_lead_elsewhere_are_refused(tmp_path: Path, name: str) -> None:
     transfer = Transfer(tmp_path, {})
     with pytest.raises(ValueError, match="may not contain"):
-        transfer.receiver.receive("leader", (SNAPSHOT_BEGIN, 3, 11, 8, 100, 7, [[name, 1]]), 50)
+        transfer.receiver.receive("leader", SnapshotBegin(SNAPSHOT_BEGIN, 3, 11, 8, 100, 7, [[name, 1]]), 50)
     transfer.receiver.drop()
     assert not (tmp_path / "evil").exists()
 
@@ -445,7 +454,7 @@ class Leader:
         return wanted
 
     def answer(self, peer: str, chunks: int) -> None:
-        self.snapshots.acknowledged(peer, (SNAPSHOT_ACK, 3, self.transfers[peer], chunks))
+        self.snapshots.acknowledged(peer, SnapshotAck(SNAPSHOT_ACK, 3, self.transfers[peer], chunks))
 
     def deliver(self, peer: str) -> None:
         self.answer(peer, 0)

@@ -19,7 +19,18 @@ from respkv.fileio.disk import Disk
 from respkv.keyspace.system import LAYOUT
 from respkv.raft.journal import Journal
 from respkv.raft.log import Standing
-from respkv.raft.messages import APPEND, SNAPSHOT_ACK, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END
+from respkv.raft.messages import (
+    APPEND,
+    SNAPSHOT_ACK,
+    SNAPSHOT_BEGIN,
+    SNAPSHOT_CHUNK,
+    SNAPSHOT_END,
+    Append,
+    SnapshotAck,
+    SnapshotBegin,
+    SnapshotChunk,
+    SnapshotEnd,
+)
 from respkv.shard.replica.repair import StartError
 from respkv.shard.replica.replica import Replica
 from respkv.storage import Bitcask, Damaged
@@ -91,7 +102,7 @@ def test_entries_that_a_snapshot_has_replaced_do_not_survive_a_restart(
     _data(config, 150, 4)
     replica = make_replica(Journal.open(config.dir / "journal", [0]))
     assert replica.group.log[-1][1:] == (150, 4)
-    replica.group.receive("n2", (APPEND, 0, 5, 150, 150, 4, 0.0, [(b"\x01", 151, 5)]))
+    replica.group.receive("n2", Append(APPEND, 0, 5, 150, 150, 4, 0.0, [(b"\x01", 151, 5)]))
     assert replica.group.log[-1][1:] == (151, 5)
 
 
@@ -148,12 +159,12 @@ def test_a_snapshot_is_refused_where_the_disk_has_no_room_for_it_and_the_headroo
     monkeypatch.setattr(shutil, "disk_usage", usage)
     assert config.disk_headroom_bytes < 300 << 20
     size = (300 << 20) - config.disk_headroom_bytes
-    replica.receive("n2", (SNAPSHOT_BEGIN, 0, 5, 1, 10, 1, [["000001.0.data", size]]))
+    replica.receive("n2", SnapshotBegin(SNAPSHOT_BEGIN, 0, 5, 1, 10, 1, [["000001.0.data", size]]))
     fits = free_mib == 300
-    assert answers == [("n2", (SNAPSHOT_ACK, 0, 5, 0 if fits else -1))]
+    assert answers == [("n2", SnapshotAck(SNAPSHOT_ACK, 0, 5, 0 if fits else -1))]
     assert replica.store.incoming_path.exists() is fits
-    replica.receive("n2", (SNAPSHOT_CHUNK, 0, 5, 0, 0, 0, b"x"))
-    assert answers[-1] == ("n2", (SNAPSHOT_ACK, 0, 5, 1 if fits else -1))
+    replica.receive("n2", SnapshotChunk(SNAPSHOT_CHUNK, 0, 5, 0, 0, 0, b"x"))
+    assert answers[-1] == ("n2", SnapshotAck(SNAPSHOT_ACK, 0, 5, 1 if fits else -1))
 
 
 @pytest.mark.parametrize("damaged", [b"first", b"last"])
@@ -169,9 +180,9 @@ def test_a_snapshot_that_comes_damaged_is_asked_for_again(
         data = os.pread(file.fd, file.length, 0).replace(damaged, b"x" * len(damaged))
         snapshot.close()
     replica = make_replica(Journal.open(config.dir / "journal", [0]))
-    replica.receive("n2", (SNAPSHOT_BEGIN, 0, 5, 1, 3, 1, [[file.name, len(data)]]))
-    replica.receive("n2", (SNAPSHOT_CHUNK, 0, 5, 0, 0, 0, data))
-    replica.receive("n2", (SNAPSHOT_END, 0, 5, 1))
+    replica.receive("n2", SnapshotBegin(SNAPSHOT_BEGIN, 0, 5, 1, 3, 1, [[file.name, len(data)]]))
+    replica.receive("n2", SnapshotChunk(SNAPSHOT_CHUNK, 0, 5, 0, 0, 0, data))
+    replica.receive("n2", SnapshotEnd(SNAPSHOT_END, 0, 5, 1))
     assert replica.group.log.standing is Standing.LEARNER
     assert (replica.engine.applied, replica.repairs, replica.damage) == (0, 1, None)
 

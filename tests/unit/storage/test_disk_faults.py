@@ -29,7 +29,7 @@ from respkv.raft.identity import Identity
 from respkv.raft.journal import SCANT_BYTES, Journal
 from respkv.raft.journal import check as check_journal
 from respkv.raft.log import Standing
-from respkv.raft.messages import SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END
+from respkv.raft.messages import SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END, SnapshotBegin, SnapshotChunk, SnapshotEnd
 from respkv.raft.segment import JournalDamaged
 from respkv.raft.snapshot import SnapshotReceiver
 from respkv.shard.replica.repair import open_journal
@@ -534,10 +534,10 @@ def test_a_call_that_fails_while_a_snapshot_comes_leaves_the_old_state_or_the_ne
 
         receiver = SnapshotReceiver(0, root / "log.incoming", disk, lambda peer, message: True, install)
         head = [(name, len(content)) for name, content in files]
-        receiver.receive("n2", (SNAPSHOT_BEGIN, 0, 1, 1, index, 0, head), 0)
+        receiver.receive("n2", SnapshotBegin(SNAPSHOT_BEGIN, 0, 1, 1, index, 0, head), 0)
         for number, (_, content) in enumerate(files):
-            receiver.receive("n2", (SNAPSHOT_CHUNK, 0, 1, number, number, 0, content), 0)
-        receiver.receive("n2", (SNAPSHOT_END, 0, 1, len(files)), 0)
+            receiver.receive("n2", SnapshotChunk(SNAPSHOT_CHUNK, 0, 1, number, number, 0, content), 0)
+        receiver.receive("n2", SnapshotEnd(SNAPSHOT_END, 0, 1, len(files)), 0)
 
     outcomes = set()
     for root, disk in each_call(tmp_path, story):
