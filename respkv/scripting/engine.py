@@ -161,6 +161,7 @@ class Engine:
         self._watchdog = _watchdog()
         self._calls = self._load_prelude()
         self._run, self._place = self._calls[b"run"], self._calls[b"place"]
+        self._memory.before_large_value = self._calls[b"watch_calls"]
 
     def _load_prelude(self) -> Any:
         table_from, guarded = self._lua.table_from, self._guarded

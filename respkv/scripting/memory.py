@@ -13,7 +13,7 @@ in Lua's registry, which are allocated in advance.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
@@ -37,11 +37,16 @@ def string_bytes(values: Iterable[object]) -> int:
 
 
 class Memory:
-    """Limits the memory of `lua`, a runtime that was created with `max_memory=0`."""
+    """Limits the memory of `lua`, a runtime that was created with `max_memory=0`.
+
+    Attributes:
+        before_large_value: called before Python hands Lua more than `SMALL_BYTES` at once.
+    """
 
     def __init__(self, lua: Any, limit_bytes: int) -> None:
         self.used_bytes = lua.get_memory_used
         self.limit_bytes = limit_bytes
+        self.before_large_value: Callable[[], object] = lambda: None
         self._lua = lua
         self._configured_bytes = limit_bytes
         self._spare_references = 0
@@ -75,10 +80,12 @@ class Memory:
 
     def require(self, more_bytes: int) -> None:
         """Makes room for `more_bytes` below the limit. Raises OutOfMemory."""
-        if not self.fits(more_bytes):
+        if self.used_bytes() + more_bytes > self.limit_bytes:
             self.collect()
             if not self.fits(more_bytes + self._configured_bytes // 64):  # or it would collect all the time
                 raise OutOfMemory
+        if more_bytes > SMALL_BYTES:
+            self.before_large_value()
 
     def table_from(self, items: Any) -> Any:
         """A Lua table with the contents of a list or dict. Raises OutOfMemory."""

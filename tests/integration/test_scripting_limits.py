@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import faulthandler
 import time
+import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ COMMANDS: dict[bytes, Any] = {
     b"nested": [[b"%d" % number, [number]] for number in range(40_000)],
     b"map": {b"%d" % number: b"%09d" % number for number in range(80_000)},
     b"error": RespError("ERR " + "x" * LIMIT_BYTES),
+    b"large": b"x" * (4 << 20),
     b"small": [b"a", [b"b"]],
 }
 
@@ -63,7 +65,7 @@ def engine() -> Iterator[Engine]:
 
 MEGABYTE = "local s = string.rep('x', 1e6) "
 TOO_LARGE = {
-    **{f"call: {name.decode()}": f"return #redis.call('{name.decode()}')" for name in COMMANDS if name != b"small"},
+    **{f"call: {name}": f"return #redis.call('{name}')" for name in ("string", "strings", "nested", "map", "error")},
     "pcall: error": "return #redis.pcall('error')",
     "RESP3 map": "redis.setresp(3) return #redis.call('map')",
     "struct.pack": MEGABYTE + "return #struct.pack('c0c0c0c0c0c0c0', s, s, s, s, s, s, s)",
@@ -124,6 +126,40 @@ def test_a_reply_that_repeats_a_string_is_refused_before_it_is_copied(engine: En
         run(engine, MEGABYTE + f"local t = {{}} for i = 1, 1e3 do t[i] = {element} end return t")
 
 
+REPEATED = ", ".join(["s"] * 60)
+DOUBLING = "local s = 'xxxxxxxxxxxxxxxx' " + "s = s .. s " * 18
+LARGE_STRINGS = {
+    "repetition": "local s = string.rep('x', 4e6) ",
+    "concatenation": DOUBLING,
+    "reply": "local s = redis.call('large') ",
+    "argument": "local s = ARGV[1] ",
+    "coroutine": f"local s = coroutine.wrap(function() {DOUBLING} return s end)() ",
+}
+REPEATING_CALLS = [
+    *(f"{name}(%s)" for name in ("redis.call", "redis.pcall", "redis.log", "redis.sha1hex", "struct.pack", "bit.bor")),
+    *(f"{name}(%s)" for name in ("cmsgpack.pack", "cjson.new().encode", "math.random")),
+    "select(2, assert(pcall(redis.call, %s)))",
+    "(function(...) return redis.call(...) end)(%s)",
+    "coroutine.wrap(function() return redis.call(%s) end)()",
+]
+
+
+@pytest.mark.parametrize("source", LARGE_STRINGS)
+def test_a_string_repeated_as_many_arguments_is_refused_before_it_is_copied(source: str) -> None:
+    engine = Engine(time.perf_counter, 8 * LIMIT_BYTES)
+    args = [COMMANDS[b"large"]] if source == "argument" else []
+    for call in REPEATING_CALLS:
+        run(engine, "collectgarbage() for i = 1, 1e4 do end")  # with a small heap, the call hook is removed
+        tracemalloc.start()
+        try:
+            reply = run(engine, LARGE_STRINGS[source] + "return " + call % REPEATED, *args)
+            peak_bytes = tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+        assert peak_bytes < 8 * LIMIT_BYTES, call
+        assert "arguments of a call exceed" in reply.text, call
+
+
 def test_arguments_may_exceed_the_memory_limit(engine: Engine) -> None:
     assert run(engine, "return #ARGV[1]", b"x" * 2 * LIMIT_BYTES) == 2 * LIMIT_BYTES
     assert run(engine, "return #ARGV", *[b"%d" % number for number in range(200_000)]).text == NO_MEMORY
@@ -152,6 +188,8 @@ def test_code_that_exceeds_the_memory_limit_is_refused(engine: Engine) -> None:
 ENDLESS = {
     "error handler": "xpcall(function() while true do end end, function() while true do end end)",
     "pcall at the stack limit": "local function f() while true do pcall(f) end end f()",
+    "xpcall at the stack limit": "local function f() while true do xpcall(f, type) end end f()",
+    "resume at the stack limit": "local function f() while true do coroutine.resume(coroutine.create(f)) end end f()",
     "load from a C function": "load(gcinfo)",
     "many loops in a pattern": "string.find(('a'):rep(30), ('.-'):rep(200) .. 'b')",
     "gfind": "string.gfind(('a'):rep(5000), '.-.-.-.-.-b')()",
