@@ -6,10 +6,7 @@ Classes and names of events are those of Redis's `notify-keyspace-events`.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from respkv.keyspace.db import Db
+from typing import Final, Protocol
 
 GENERIC: Final = 1 << 2
 STRING: Final = 1 << 3
@@ -27,6 +24,13 @@ Event = tuple[int, bytes, bytes]
 """Class, name of the event, key."""
 Observed = tuple[list[Event], dict[bytes, bytes], bool]
 """`events`, `writers` and `flushed` of an `Observer`."""
+
+
+class ObservedKeys(Protocol):
+    """The part of `Db` that an `Observer` reads to recognize new and expired keys."""
+
+    def exists(self, key: bytes) -> bool: ...
+    def has_record(self, key: bytes) -> bool: ...
 
 
 class Observer:
@@ -74,7 +78,7 @@ class Observer:
         if self.wanted & kind:
             self.events.append((kind, name, key))
 
-    def writing(self, db: Db, key: bytes, *, puts: bool) -> None:
+    def writing(self, db: ObservedKeys, key: bytes, *, puts: bool) -> None:
         """`key` is about to get a value (`puts`) or to go."""
         writer = self.writer
         if self.writers.setdefault(key, writer) != writer:
@@ -86,7 +90,7 @@ class Observer:
             if puts and not live:
                 self.event(NEW, b"new", key)
 
-    def putting(self, db: Db, keys: Iterable[bytes]) -> None:
+    def putting(self, db: ObservedKeys, keys: Iterable[bytes]) -> None:
         """Plain SETs, for which no function is called, are about to be applied."""
         if not self.wanted:
             self.writers.update(dict.fromkeys(keys, b""))

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import random
-from bisect import bisect_right
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import accumulate, chain, compress, islice
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection, Iterable, Iterator
+from itertools import chain, islice
+from typing import Final
 
 from respkv.cluster.slots import SLOTS, slot_of
 from respkv.keyspace.system import DATABASES_MAX, RESERVED, TIMERS_BUCKET, buckets_of, prefix_of
-
-if TYPE_CHECKING:
-    from respkv.keyspace.db import Db
+from respkv.keyspace.view import ReadView
 
 _RANDOM_TRIES_MAX: Final = 100
 _EXPIRIES_SAMPLED: Final = 5000
@@ -24,12 +21,11 @@ _BUCKETS_TOGETHER: Final = 16
 class Keys:
     """Those of database `number`, as clients write them. Expired ones are not among them."""
 
-    def __init__(self, db: Db, number: int) -> None:
+    def __init__(self, db: ReadView, number: int) -> None:
         self._db = db
         self._buckets = buckets_of(number)
         self._prefix = prefix_of(number)
         self._slots_each = SLOTS // len(self._buckets)
-        self._ends: tuple[int, list[int]] = (-1, [])  # `applied`, and for each bucket the keys up to its end then
 
     def __len__(self) -> int:
         db = self._db
@@ -65,21 +61,15 @@ class Keys:
 
     def random(self, rng: random.Random) -> bytes | None:
         """One of them, each equally likely; None if there is none."""
-        db, buckets, first = self._db, self._db.engine.buckets, self._buckets.start
-        if self._ends[0] != db.engine.applied:
-            sizes = map(len, islice(buckets, first, self._buckets.stop))
-            self._ends = (db.engine.applied, list(accumulate(sizes)))
-        ends = self._ends[1]
-        applied, changes = ends[-1], {} if db.batch is None else db.batch.changes
+        db = self._db
+        applied, changes = db.engine.key_count(self._buckets), {} if db.batch is None else db.batch.changes
         is_cleared = db.batch is not None and bool(db.batch.cleared)
         for _ in range(0 if is_cleared else _RANDOM_TRIES_MAX):
             if not applied + len(changes):
                 return None
             position = rng.randrange(applied + len(changes))
             if position < applied:
-                at = bisect_right(ends, position)
-                bucket = buckets[first + at]
-                key: bytes = next(islice(bucket, position - (ends[at] - len(bucket)), None))
+                key = db.engine.key_at(self._buckets, position)
                 is_candidate = key not in changes
             else:
                 key = next(islice(changes, position - applied, None))
@@ -96,31 +86,29 @@ class Keys:
         Otherwise it is extrapolated from that many keys.
         """
         engine, now_ms = self._db.engine, self._db.now_ms
-        expires, buckets = engine.expires, engine.buckets
-        if not expires:
+        if not engine.expiring_count:
             return 0, 0
-        own = buckets[self._buckets.start : self._buckets.stop]
-        others = [
-            bucket
-            for numbers in map(buckets_of, range(DATABASES_MAX))
-            if numbers != self._buckets
-            for bucket in filter(None, buckets[numbers.start : numbers.stop])
-        ]
-        if sum(map(len, others)) < sum(map(len, own)):
-            count = len(expires) - len(buckets[TIMERS_BUCKET]) - self._count_expiring(others)
+        own = [self._buckets]
+        others = [buckets for buckets in map(buckets_of, range(DATABASES_MAX)) if buckets != self._buckets]
+        if sum(map(engine.key_count, others)) < engine.key_count(self._buckets):
+            count = engine.expiring_count - engine.bucket_size(TIMERS_BUCKET) - self._count_expiring(others)
         else:
             count = self._count_expiring(own)
-        sample = self._own(islice(expires, _EXPIRIES_SAMPLED)) or islice(self._expiring(own), _EXPIRIES_SAMPLED)
-        left_ms = [ttl_ms for ttl_ms in (expires[key] - now_ms for key in sample) if ttl_ms > 0]
+        sample = self._own(islice(engine.expiring(), _EXPIRIES_SAMPLED)) or islice(
+            self._expiring(own), _EXPIRIES_SAMPLED
+        )
+        left_ms = [ttl_ms for ttl_ms in (engine.expiry(key) - now_ms for key in sample) if ttl_ms > 0]
         return max(0, count), sum(left_ms) // max(1, len(left_ms))
 
-    def _expiring(self, buckets: Sequence[Collection[bytes]]) -> Iterator[bytes]:
+    def _expiring(self, databases: list[range]) -> Iterator[bytes]:
         """The keys with an expiry among the first `_KEYS_COUNTED` of `buckets`."""
-        return filter(self._db.engine.expires.__contains__, islice(chain.from_iterable(buckets), _KEYS_COUNTED))
+        engine = self._db.engine
+        scanned = (keys for buckets in databases for _, keys in engine.scan(buckets))
+        return engine.expiring(islice(chain.from_iterable(scanned), _KEYS_COUNTED))
 
-    def _count_expiring(self, buckets: Sequence[Collection[bytes]]) -> int:
-        total = sum(map(len, buckets))
-        return len(list(self._expiring(buckets))) * max(total, _KEYS_COUNTED) // _KEYS_COUNTED
+    def _count_expiring(self, databases: list[range]) -> int:
+        total = sum(map(self._db.engine.key_count, databases))
+        return len(list(self._expiring(databases))) * max(total, _KEYS_COUNTED) // _KEYS_COUNTED
 
     def _own(self, stored: Iterable[bytes]) -> list[bytes]:
         """Those of this database among stored keys of clients."""
@@ -153,14 +141,15 @@ class Keys:
             yield number - self._buckets.start, ([key for key in keys if key not in expired] if expired else keys)
 
     def _records(self, numbers: range) -> Iterator[tuple[int, Collection[bytes]]]:
-        buckets, batch, start = self._db.engine.buckets, self._db.batch, self._buckets.start
+        engine, batch, start = self._db.engine, self._db.batch, self._buckets.start
         changed = {} if batch is None else batch.changed_in(numbers)
         is_cleared = batch is not None and batch.is_cleared(start)
         if not changed and not is_cleared:
-            for number in compress(numbers, islice(buckets, numbers.start, numbers.stop)):
-                yield number, buckets[number]
+            yield from engine.scan(numbers)
             return
         for number in numbers:
-            keys: Collection[bytes] = changed.get(number, () if is_cleared else buckets[number])
+            keys = changed.get(number)
+            if keys is None and not is_cleared:
+                keys = engine.keys_in(number)
             if keys:
                 yield number, keys

@@ -11,8 +11,6 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
-from itertools import chain, islice
 from typing import Final
 
 from respkv.keyspace.db import Db
@@ -26,7 +24,6 @@ EXPIRY_BYTES: Final = 200
 PART_BYTES: Final = 200
 """Memory for what the keydir has of a part of a large collection."""
 _SAMPLE: Final = 200
-_TRIES_MIN: Final = 1000
 
 
 def keys_bytes(db: Db, rng: random.Random) -> int:
@@ -36,8 +33,8 @@ def keys_bytes(db: Db, rng: random.Random) -> int:
         return 0
     sample = random_keys(db, _SAMPLE, rng)
     names = count * sum(map(len, sample)) // max(1, len(sample))
-    parts = len(db.engine.buckets[PARTS_BUCKET])
-    return count * KEY_BYTES + names + len(db.engine.expires) * EXPIRY_BYTES + parts * PART_BYTES
+    parts = db.engine.bucket_size(PARTS_BUCKET)
+    return count * KEY_BYTES + names + db.engine.expiring_count * EXPIRY_BYTES + parts * PART_BYTES
 
 
 def random_keys(db: Db, wanted: int, rng: random.Random) -> list[bytes]:
@@ -49,21 +46,8 @@ def random_keys(db: Db, wanted: int, rng: random.Random) -> list[bytes]:
     found: list[bytes] = []
     for buckets in map(buckets_of, range(DATABASES_MAX)):
         if count := engine.key_count(buckets):
-            found += _from_random(engine.buckets, buckets, count, -(-wanted * count // len(engine)), rng)
+            found += engine.sample(buckets, -(-wanted * count // len(engine)), rng)
     return found
-
-
-def _from_random(
-    all_buckets: Sequence[dict[bytes, int]], chosen: range, count: int, wanted: int, rng: random.Random
-) -> list[bytes]:
-    """About `wanted` of the `count` keys in `chosen` buckets."""
-    found: list[bytes] = []
-    first, buckets, pick = chosen.start, len(chosen), rng.random
-    for _ in range(max(_TRIES_MIN, 2 * wanted * buckets // count)):
-        found += all_buckets[first + int(pick() * buckets)]
-        if len(found) >= wanted:
-            return found[: 2 * wanted]
-    return found or list(islice(chain.from_iterable(islice(all_buckets, first, chosen.stop)), wanted))
 
 
 def victims(db: Db, policy: str, wanted: int, samples: int, rng: random.Random) -> list[bytes]:
@@ -86,8 +70,7 @@ def _worths(db: Db, keys: list[bytes], how: str) -> list[int]:
     """For each key a number: the lowest goes first."""
     usage = db.usage
     if how == "ttl":
-        expires = db.engine.expires
-        return [expires.get(key, 0) for key in keys]
+        return list(map(db.engine.expiry, keys))
     if isinstance(usage, Frequency):
         return list(map(usage.count, keys))
     written = db.idle.used_ms_of(keys)
@@ -98,9 +81,9 @@ def _worths(db: Db, keys: list[bytes], how: str) -> list[int]:
 
 def enough(db: Db, keys: list[bytes], wanted_bytes: int) -> list[bytes]:
     """The first of `keys` that together take so much memory, or all."""
-    expires = db.engine.expires
+    expiry = db.engine.expiry
     for count, key in enumerate(keys, 1):
-        wanted_bytes -= KEY_BYTES + len(key) + (EXPIRY_BYTES if key in expires else 0)
+        wanted_bytes -= KEY_BYTES + len(key) + (EXPIRY_BYTES if expiry(key) else 0)
         if wanted_bytes <= 0:
             return keys[:count]
     return keys
@@ -108,6 +91,6 @@ def enough(db: Db, keys: list[bytes], wanted_bytes: int) -> list[bytes]:
 
 def random_volatile(db: Db, wanted: int, rng: random.Random) -> list[bytes]:
     """`random_keys` of those that have an expiry."""
-    expires = db.engine.expires
-    found = list(expires) if len(expires) <= wanted else db.deadlines.sample(wanted, rng)
+    engine = db.engine
+    found = engine.expiring() if engine.expiring_count <= wanted else engine.deadlines.sample(wanted, rng)
     return [key for key in found if timed_key(key) is None]

@@ -12,8 +12,8 @@ from respkv.fileio.finding import Finding
 from respkv.storage.batch import Batch
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.bitcask.check import check, last_index
-from respkv.storage.bitcask.snapshot import Snapshot, SnapshotFile
 from respkv.storage.bitcask.syncing import SyncPoint
+from respkv.storage.engine import Snapshot, SnapshotFile
 from respkv.storage.errors import Damaged, Failed, Locked, NewerFormat, StorageError
 from respkv.storage.record import Record, encode_puts
 

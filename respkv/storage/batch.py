@@ -10,23 +10,25 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final
 
-from respkv.storage import record
-from respkv.storage.bitcask import chain
+from respkv.storage import delta, record
+from respkv.storage.engine import Engine
 from respkv.storage.record import (
+    CLEAR_FIELD,
     HEADER_BYTES,
     KEY_BYTES_MAX,
     STRING,
+    TOMBSTONE_FIELD,
     TRAILER_BYTES,
     VALUE_BYTES_MAX,
+    Columns,
     LongRecord,
     Record,
     encode_puts,
 )
 
-if TYPE_CHECKING:
-    from respkv.storage.bitcask.bitcask import Bitcask
+__all__ = ["CLEAR_FIELD", "EXPIRED", "GONE", "Batch", "Columns", "Patch", "State", "is_expiry"]
 
 GONE: Final = Record(record.TOMBSTONE, 0, b"")
 EXPIRED: Final = Record(record.TOMBSTONE, 0, b"")  # another object: the two are told apart by identity
@@ -43,9 +45,6 @@ PIECES_MAX: Final = 4096
 REWRITTEN_BYTES_MAX: Final = 1 << 30
 """So much of what was there already is written again by one batch: it has to fit into a file."""
 
-TOMBSTONE_FIELD: Final = -(1 << 63)
-CLEAR_FIELD: Final = TOMBSTONE_FIELD + 1
-"""Where columns tell what records have as their `expire_ms`, these two stand for what has no value."""
 _FIELDS: Final = {record.TOMBSTONE: TOMBSTONE_FIELD, record.CLEAR: CLEAR_FIELD}
 
 
@@ -59,36 +58,22 @@ class Patch:
     def __init__(self, expire_ms: int, length: int) -> None:
         self.expire_ms = expire_ms
         self.length = length
-        self.pieces: list[chain.Piece] = []
+        self.pieces: list[delta.Piece] = []
         self.value: bytearray | None = None
 
     def write(self, offset: int, data: bytes) -> None:
         self.pieces.append((offset, data))
         self.length = max(self.length, offset + len(data))
         if self.value is not None:
-            chain.write_into(self.value, self.length, self.pieces[-1:])
+            delta.write_into(self.value, self.length, self.pieces[-1:])
 
 
 Written = bytes | Record | LongRecord
 State = Written | Patch
 
 
-class Columns(NamedTuple):
-    """Records as they are written, one behind the other, and beside each its bucket, key and size in bytes.
-
-    fields   what each has as its `expire_ms`, `TOMBSTONE_FIELD`, or (the first ones only) `CLEAR_FIELD`; empty if
-             all are strings that do not expire
-    """
-
-    buckets: list[int]
-    keys: list[bytes]
-    sizes: list[int]
-    records: bytes
-    fields: Sequence[int] = ()
-
-
 class Batch:
-    """Changes to a `Bitcask` that `Bitcask.commit` applies all at once.
+    """Changes to a storage engine that are applied atomically, by `Engine.append` or `Bitcask.commit`.
 
     Reads see the batch's own changes first and the store behind them. Only the last change to each key is kept and
     written. Nothing of the store changes before the commit; a batch that is dropped has no effect.
@@ -100,10 +85,10 @@ class Batch:
         put_bytes: of the values that were put and that `whole` has made, whatever became of them.
     """
 
-    __slots__ = ("_cask", "_clears", "changes", "cleared", "forgot", "put_bytes")
+    __slots__ = ("_clears", "_engine", "changes", "cleared", "forgot", "put_bytes")
 
-    def __init__(self, cask: Bitcask) -> None:
-        self._cask = cask
+    def __init__(self, cask: Engine) -> None:
+        self._engine = cask
         self.changes: dict[bytes, State] = {}
         self.cleared: list[range] = []
         self.forgot = False
@@ -168,10 +153,10 @@ class Batch:
     def clear(self, key: bytes = b"") -> None:
         """Removes every key, or those in the group of `key` (see `Bitcask`), whether the batch has put them or not."""
         if key:
-            bucket_of, group = self._cask.bucket_of, self._cask.group_of(key)
+            bucket_of, group = self._engine.bucket_of, self._engine.group_of(key)
             kept = {each: state for each, state in self.changes.items() if bucket_of(each) not in group}
         else:
-            kept, group, self._clears, self.cleared = {}, range(len(self._cask.buckets)), [], []
+            kept, group, self._clears, self.cleared = {}, range(self._engine.bucket_count), [], []
         self.forgot = self.forgot or len(kept) < len(self.changes)
         self.changes = kept
         if group not in self.cleared:
@@ -183,12 +168,12 @@ class Batch:
 
     def expire(self, key: bytes, expire_ms: int) -> None:
         """Gives `key`, which is there and was not written by the batch, another expiry and nothing else; 0 is none."""
-        self.changes[key] = Record(record.STRING, chain.flagged(expire_ms, empty=True), b"")
+        self.changes[key] = Record(record.STRING, delta.flagged(expire_ms, empty=True), b"")
 
     def patch(self, key: bytes) -> Patch:
         """For a long string (see `Bitcask.measure`) that the batch has not written yet: what it changes, to be added
         to."""
-        found = self._cask.measure(key, self._cask.bucket_of(key))
+        found = self._engine.measure(key, self._engine.bucket_of(key))
         assert found is not None
         self.changes[key] = patch = Patch(self.expire_of(key), found.value_bytes)
         return patch
@@ -196,10 +181,10 @@ class Batch:
     def whole(self, key: bytes, patch: Patch) -> bytearray:
         """A long string with all that the batch has changed of it. Raises `Damaged`."""
         if patch.value is None:
-            found = self._cask.get(key)
+            found = self._engine.get(key)
             assert found is not None
             patch.value = bytearray(found.value)
-            chain.write_into(patch.value, patch.length, patch.pieces)
+            delta.write_into(patch.value, patch.length, patch.pieces)
             self.put_bytes += patch.length
         return patch.value
 
@@ -207,14 +192,14 @@ class Batch:
         """What is stored under `key`. Raises `Damaged`."""
         state = self.changes.get(key)
         if state is None:
-            return self._cask.get(key, bucket) if self._reads_through(key) else None
+            return self._engine.get(key, bucket) if self._reads_through(key) else None
         if isinstance(state, Patch):
             return Record(record.STRING, state.expire_ms, bytes(self.whole(key, state)))
         if isinstance(state, LongRecord):
             return Record(record.STRING, 0, state.value)
         if isinstance(state, Record):
             if state.expire_ms < 0:
-                found = self._cask.get(key, bucket)
+                found = self._engine.get(key, bucket)
                 return found and found._replace(expire_ms=self.expire_of(key))
             return state if state.type else None
         return Record(record.STRING, 0, state)
@@ -222,7 +207,7 @@ class Batch:
     def fingerprint(self, key: bytes) -> bytes:
         """As `Bitcask.fingerprint`; of a value in parts it is no more than that it is one."""
         if key not in self.changes:
-            return self._cask.fingerprint(key) if self._reads_through(key) else b""
+            return self._engine.fingerprint(key) if self._reads_through(key) else b""
         if isinstance(self.changes[key], LongRecord):
             return b"long"
         return record.fingerprint_of(key, self.get(key))
@@ -231,34 +216,34 @@ class Batch:
         state = self.changes.get(key)
         if state is not None:
             return not _is_gone(state)
-        bucket = self._cask.bucket_of(key) if bucket is None else bucket
-        return key in self._cask.buckets[bucket] and not (self.cleared and self.is_cleared(bucket))
+        bucket = self._engine.bucket_of(key) if bucket is None else bucket
+        return self._engine.has(key, bucket) and not (self.cleared and self.is_cleared(bucket))
 
     def _reads_through(self, key: bytes) -> bool:
         """Whether a key that is not among `changes` is as the store has it."""
-        return not self.cleared or not self.is_cleared(self._cask.bucket_of(key))
+        return not self.cleared or not self.is_cleared(self._engine.bucket_of(key))
 
     def expire_of(self, key: bytes) -> int:
         """When `key` expires, in milliseconds since the epoch; 0 when it does not, or is absent."""
         state = self.changes.get(key)
         if state is None:
-            return self._cask.expires.get(key, 0) if self._reads_through(key) else 0
-        return chain.expiry_of(state.expire_ms) if isinstance(state, Record | Patch) else 0
+            return self._engine.expiry(key) if self._reads_through(key) else 0
+        return delta.expiry_of(state.expire_ms) if isinstance(state, Record | Patch) else 0
 
     def keys_in(self, bucket: int) -> Iterable[bytes]:
         """The keys of one bucket as this batch leaves it."""
         keys = self.changed_in(range(bucket, bucket + 1)).get(bucket)
-        return keys if keys is not None else () if self.is_cleared(bucket) else list(self._cask.buckets[bucket])
+        return keys if keys is not None else () if self.is_cleared(bucket) else self._engine.keys_in(bucket)
 
     def changed_in(self, buckets: range) -> dict[int, list[bytes]]:
         """For each of these buckets of which the batch changes keys, all that it leaves there."""
         found: dict[int, dict[bytes, None]] = {}
         for key, state in self.changes.items():
-            bucket = self._cask.bucket_of(key)
+            bucket = self._engine.bucket_of(key)
             if bucket not in buckets:
                 continue
             if bucket not in found:
-                found[bucket] = {} if self.is_cleared(bucket) else dict.fromkeys(self._cask.buckets[bucket])
+                found[bucket] = {} if self.is_cleared(bucket) else dict.fromkeys(self._engine.keys_in(bucket))
             if _is_gone(state):
                 found[bucket].pop(key, None)
             else:
@@ -267,25 +252,25 @@ class Batch:
 
     def __iter__(self) -> Iterator[bytes]:
         """Every key as this batch leaves them, in no particular order."""
-        for key in self._cask:
+        for key in self._engine:
             if key not in self.changes and self._reads_through(key):
                 yield key
         for key, state in self.changes.items():
-            if not _is_gone(state) and self._cask.bucket_of(key) not in self._cask.hidden:
+            if not _is_gone(state) and self._engine.bucket_of(key) not in self._engine.hidden:
                 yield key
 
     def key_count(self, buckets: range | None = None) -> int:
         """How many keys there are, or in these buckets, which are a group, as this batch leaves them."""
         if buckets is not None:
-            count = 0 if self.is_cleared(buckets.start) else self._cask.key_count(buckets)
+            count = 0 if self.is_cleared(buckets.start) else self._engine.key_count(buckets)
         elif self._clears[:1] == [b""]:
             count = 0
         else:
-            count = self._cask.key_count() - sum(map(self._cask.key_count, self.cleared))
+            count = self._engine.key_count() - sum(map(self._engine.key_count, self.cleared))
         for key, state in self.changes.items():
-            bucket = self._cask.bucket_of(key)
-            if bucket not in self._cask.hidden if buckets is None else bucket in buckets:
-                was_there = key in self._cask.buckets[bucket] and not self.is_cleared(bucket)
+            bucket = self._engine.bucket_of(key)
+            if bucket not in self._engine.hidden if buckets is None else bucket in buckets:
+                was_there = self._engine.has(key, bucket) and not self.is_cleared(bucket)
                 count += (not _is_gone(state)) - was_there
         return count
 
@@ -298,7 +283,7 @@ class Batch:
     def columns(self) -> Columns:
         """The batch as it is written."""
         keys, states = self._written()
-        buckets = list(map(self._cask.bucket_of, keys))
+        buckets = list(map(self._engine.bucket_of, keys))
         if set(map(type, states)) <= {bytes}:
             return Columns(buckets, keys, *encode_puts(keys, states))  # type: ignore[arg-type]  # all are bytes
         rows = [state if type(state) is Record else (record.STRING, 0, _value(state)) for state in states]
@@ -308,7 +293,7 @@ class Batch:
     def in_parts(self) -> tuple[Columns, list[bytes | LongRecord]]:
         """The same, with the records beside the columns, one by one: long ones are not put together."""
         keys, states = self._written()
-        buckets = list(map(self._cask.bucket_of, keys))
+        buckets = list(map(self._engine.bucket_of, keys))
         heads = [state[:2] if isinstance(state, Record) else (record.STRING, 0) for state in states]
         parts = [
             state if isinstance(state, LongRecord) else record.encode(*head, key, _value(state))
@@ -325,7 +310,7 @@ class Batch:
         """As `encode`, with the body in parts that are not joined."""
         (buckets, keys, sizes, _, fields), parts = self.in_parts()
         rows = [
-            (key, bucket, 0, 0) if field == TOMBSTONE_FIELD else (key, bucket, chain.expiry_of(field), size)
+            (key, bucket, 0, 0) if field == TOMBSTONE_FIELD else (key, bucket, delta.expiry_of(field), size)
             for key, bucket, size, field in zip(keys, buckets, sizes, fields or [0] * len(keys), strict=True)
             if field != CLEAR_FIELD
         ]
@@ -352,20 +337,20 @@ class Batch:
         All deltas of a string are read with it. So they never weigh more than half of it, each `DELTA_COST` more than
         its bytes. Only a delta is written where the whole string would need more than `room`.
         """
-        pieces = chain.join(patch.pieces)
-        value = chain.encode(patch.length, pieces) if patch.pieces else b""
-        if patch.expire_ms <= chain.EXPIRY_MAX:
-            before = self._cask.sizes_of_deltas(key)
+        pieces = delta.join(patch.pieces)
+        value = delta.encode(patch.length, pieces) if patch.pieces else b""
+        if patch.expire_ms <= delta.EXPIRY_MAX:
+            before = self._engine.sizes_of_deltas(key)
             weight = sum(before) + len(value) + DELTA_COST * (len(before) + 1)
             is_light = not patch.pieces or (2 * weight <= patch.length and len(pieces) <= PIECES_MAX)
             if patch.length > room or (is_light and len(before) < DELTAS_MAX):
-                return Record(record.STRING, chain.flagged(patch.expire_ms, empty=not value), value)
+                return Record(record.STRING, delta.flagged(patch.expire_ms, empty=not value), value)
             if is_light:
-                with suppress(chain.BadDelta):  # the whole string does without them, if it can be had
-                    pieces = chain.combine(0, [*self._cask.deltas_of(key), value])[1]
+                with suppress(delta.BadDelta):  # the whole string does without them, if it can be had
+                    pieces = delta.combine(0, [*self._engine.deltas_of(key), value])[1]
                     if len(pieces) <= PIECES_MAX:
-                        value = chain.encode(patch.length, pieces)
-                        return Record(record.STRING, chain.flagged(patch.expire_ms, joined=True), value)
+                        value = delta.encode(patch.length, pieces)
+                        return Record(record.STRING, delta.flagged(patch.expire_ms, joined=True), value)
         return Record(record.STRING, patch.expire_ms, bytes(self.whole(key, patch)))
 
 

@@ -1,6 +1,363 @@
-"""The interface between a storage engine and the code above it."""
+"""The interface between a storage engine and the code above it. `respkv.storage.opening` opens an engine.
 
-from respkv.storage.bitcask.bitcask import Bitcask as Engine
-from respkv.storage.bitcask.reading import LongRead
+An engine stores the keys of one shard replica. It applies the records of each Raft entry atomically, together with the
+entry's index, so after a crash `applied` tells exactly which entries have to be replayed. Entries carry their records
+in the encoding of `respkv.storage.record` and `respkv.storage.delta`, whichever engine stores them.
 
-__all__ = ["Engine", "LongRead"]
+Terms:
+
+- A *bucket* is a numbered set of keys; the caller supplies the function that maps a key to its bucket. Keys in *hidden*
+  buckets belong to the caller's own bookkeeping and are left out of `len` and iteration. A *group* is a range of
+  buckets that can be cleared with one record.
+- A value is a *base* record followed by any number of *deltas*. The engine applies the deltas of strings; for other
+  types it returns them unchanged (`versions`).
+- A *stamp* is an opaque integer that identifies a stored record, for validating caches. Equal stamps mean that the key
+  was not written in between. A stamp may also change without a write, for example in a merge, and it is meaningless
+  to any other engine object.
+
+An engine never reads a clock and never removes a key by itself: expired keys are returned like any other. Every method
+that reads a value may raise `Damaged`. An engine is used by one thread, except where a docstring says otherwise.
+
+`tests/contract/test_engine.py` checks these rules for every implementation.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
+from pathlib import Path
+from types import TracebackType
+from typing import Final, Literal, NamedTuple, Protocol, Self
+
+from respkv.storage.cache import ReadCache
+from respkv.storage.errors import Damaged
+from respkv.storage.record import Columns, LongRecord, Record
+
+LONG_BYTES: Final = 1024
+"""A string of at least this length is large: a partial update is written as a delta, not as a new base."""
+
+
+class Measure(NamedTuple):
+    """The metadata of a large value."""
+
+    type: int
+    expire_ms: int
+    value_bytes: int
+
+
+class SnapshotFile(NamedTuple):
+    """One file of a snapshot: the first `length` bytes of `fd` (read with `os.pread`), to be stored as `name`."""
+
+    name: str
+    fd: int
+    length: int
+
+
+class Snapshot:
+    """The state at `index` as a set of open files. It owns the descriptors; `close` it after reading them."""
+
+    def __init__(self, index: int, term: int, clock_ms: int, files: list[SnapshotFile]) -> None:
+        self.index = index
+        self.term = term
+        self.clock_ms = clock_ms
+        self.files = files
+
+    def close(self) -> None:
+        for file in self.files:
+            os.close(file.fd)
+        self.files = []
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self.close()
+
+
+class LongRead(Protocol):
+    """A streaming read of one large value. Later writes and merges do not affect it.
+
+    It holds a file open: iterate over it once, to the end, or `close` it.
+    """
+
+    type: int
+    expire_ms: int
+    value_bytes: int
+
+    def __iter__(self) -> Iterator[bytes]:
+        """Yields the value in chunks. If it is corrupt, raises `Damaged` instead of yielding the last chunk."""
+
+    def close(self) -> None: ...
+
+
+class PendingSync(Protocol):
+    """The work that makes all entries up to `index` durable."""
+
+    index: int
+
+    def run(self) -> None:
+        """Blocks until the data is on disk. May run in any thread. If it raises `OSError`, the engine has failed."""
+
+    def finish(self) -> None:
+        """Releases what the sync has held. `Engine.synced_to` calls this."""
+
+
+class ExpiryIndex(Protocol):
+    """The keys that have an expiry, ordered by time. Hidden keys are included."""
+
+    def due(self, now_ms: int, limit: int) -> list[bytes]:
+        """Up to `limit` keys that expire at or before `now_ms`. A key is returned again until it is deleted."""
+
+    def due_keys(self, now_ms: int) -> Iterable[bytes]:
+        """All keys that expire at or before `now_ms`. The result is valid until the next call."""
+
+    def sample(self, wanted: int, rng: random.Random) -> list[bytes]:
+        """Up to `wanted` random keys that have an expiry, possibly with duplicates."""
+
+
+class Engine(Protocol):
+    """An open storage engine. Where a method takes both a key and a `bucket`, that is the key's own bucket."""
+
+    path: Path
+    applied: int
+    """The index of the last applied entry."""
+    applied_term: int
+    clock_ms: int
+    """The shard's time in the last applied entry."""
+    synced: int
+    """The index up to which the data is known to be durable."""
+    closed: bool
+    cache: ReadCache
+    """Strings that were read recently. The engine keeps it consistent with writes."""
+    on_damage: Callable[[Damaged], None]
+    """Called with each corruption that a read detects, before the error is raised."""
+
+    # --- buckets
+
+    bucket_of: Callable[[bytes], int]
+    hidden: range
+
+    @property
+    def bucket_count(self) -> int: ...
+
+    @property
+    def group_of(self) -> Callable[[bytes], range]:
+        """Maps a key to the group that contains its bucket."""
+
+    # --- reading one key
+
+    def __contains__(self, key: bytes) -> bool: ...
+
+    def has(self, key: bytes, bucket: int) -> bool:
+        """Whether `key` is stored, expired or not."""
+
+    def is_live(self, key: bytes, now_ms: int) -> bool:
+        """Whether `key` is stored and has not expired at `now_ms`."""
+
+    def expiry(self, key: bytes) -> int:
+        """When `key` expires, in milliseconds; 0 if it has no expiry or is absent."""
+
+    def type_of(self, key: bytes) -> int:
+        """The record type of `key`; 0 if it is absent."""
+
+    def get(self, key: bytes, bucket: int | None = None) -> Record | None:
+        """The value and current expiry of `key`; None if it is absent. For a type other than string, the value is that
+        of the base."""
+
+    def get_plain(self, bucket: int, key: bytes) -> bytes | Literal[False] | None:
+        """The fast path of GET: the value of a small string without expiry, None if `key` is absent, or False if the
+        caller has to use `get`."""
+
+    def find(self, key: bytes) -> bytes | Record | Measure | None:
+        """Like `get`, but avoids loading large values: it may return their `Measure` instead. A string without expiry
+        may be returned as `bytes`."""
+
+    def measure(self, key: bytes, bucket: int) -> Measure | None:
+        """The metadata of `key` if its value has at least `LONG_BYTES`, otherwise None."""
+
+    def is_short(self, key: bytes) -> bool:
+        """Whether `key` is stored as a single record of less than 4 KiB."""
+
+    def read_long(self, key: bytes, bucket: int, value_bytes_min: int) -> LongRead | None:
+        """Starts a streaming read. Returns None if the value is smaller than `value_bytes_min` or than 4 KiB and has no
+        deltas, or if it has deltas and is not a string."""
+
+    def base(self, key: bytes, bucket: int) -> Record | None:
+        """The base record of `key`, without its deltas; None if it is absent."""
+
+    def versions(self, key: bytes, bucket: int) -> list[Record]:
+        """The base record of `key` and its deltas, oldest first; empty if `key` is absent or a string."""
+
+    def deltas_of(self, key: bytes) -> list[bytes]:
+        """The values of the deltas of `key`, oldest first."""
+
+    def sizes_of_deltas(self, key: bytes) -> list[int]:
+        """The lengths of the values of the deltas of `key`, newest first."""
+
+    def fingerprint(self, key: bytes) -> bytes:
+        """A short checksum of `key` and its contents, equal on all replicas; empty if it is absent."""
+
+    # --- detecting changes
+
+    def stamp(self, key: bytes) -> int | None:
+        """The stamp of the newest record of `key`; None if it is absent."""
+
+    def value_stamp(self, key: bytes) -> int | None:
+        """Like `stamp`, but a delta that changes only the expiry of a base leaves it unchanged."""
+
+    def base_stamp(self, key: bytes) -> int | None:
+        """Like `stamp`, but no delta changes it."""
+
+    def appended_stamps(self) -> Container[int]:
+        """Contains the `value_stamp` of each base record in the last applied entry, and that of no other entry."""
+
+    def mark_time(self) -> None:
+        """Records that everything applied so far was written by `clock_ms`. Call it about once a second."""
+
+    def written_ms(self, keys: Iterable[bytes]) -> list[int]:
+        """For each of `keys`, which must be stored, a time at or after its last write (see `mark_time`)."""
+
+    # --- counting, listing and sampling keys
+
+    def __len__(self) -> int: ...
+
+    def __iter__(self) -> Iterator[bytes]:
+        """Yields the keys. Writes are allowed meanwhile; a key that is stored throughout is yielded exactly once."""
+
+    def key_count(self, buckets: range | None = None) -> int:
+        """The number of keys in `buckets`, or in all buckets that are not hidden."""
+
+    def bucket_size(self, bucket: int) -> int:
+        """The number of keys in one bucket."""
+
+    def keys_in(self, bucket: int) -> list[bytes]:
+        """A copy of the keys in one bucket."""
+
+    def scan(self, buckets: range) -> Iterator[tuple[int, Collection[bytes]]]:
+        """Yields the number and the keys of each of `buckets` that is not empty. The keys are valid until the next
+        write."""
+
+    def key_at(self, buckets: range, position: int) -> bytes:
+        """The key at `position`, from 0 to `key_count(buckets) - 1`, in an order that holds until the next write."""
+
+    def sample(self, buckets: range, wanted: int, rng: random.Random) -> list[bytes]:
+        """About `wanted` random keys of `buckets`, possibly with duplicates."""
+
+    def disk_order(self, key: bytes) -> int:
+        """A sort key: reading keys in this order reads the disk sequentially."""
+
+    # --- expiries
+
+    @property
+    def deadlines(self) -> ExpiryIndex:
+        """The index of expiries. The object may be replaced by a write."""
+
+    @property
+    def expiring_count(self) -> int:
+        """The number of keys that have an expiry, including hidden ones."""
+
+    def any_expiring(self, keys: Iterable[bytes]) -> bool:
+        """Whether at least one of `keys` has an expiry."""
+
+    def expiring(self, keys: Iterable[bytes] | None = None) -> Iterator[bytes]:
+        """Yields those of `keys`, or of all keys, that have an expiry. The iterator is valid until the next write."""
+
+    # --- writing
+
+    def append(
+        self, index: int, term: int, clock_ms: int, columns: Columns, written: Mapping[bytes, object] = ...
+    ) -> None:
+        """Applies the records of entry `index` atomically. `written` holds new values (`Batch.changes`) for the cache.
+
+        Raises:
+            ValueError: `index` is not above `applied`.
+            OSError: the write failed. Nothing was applied, and later writes raise `Failed`.
+        """
+
+    def append_in_slices(
+        self, index: int, term: int, clock_ms: int, columns: Columns, body: Iterable[bytes | memoryview | LongRecord]
+    ) -> Iterator[Callable[[], None]]:
+        """Like `append`, for a large entry whose records are the concatenation of `body`.
+
+        Yields jobs, each of which must be run, in any thread, before the iterator is resumed. The entry becomes visible
+        when the iterator ends; no other write is allowed until then. If a job raises, call `fail`.
+        """
+
+    def sync_point(self) -> PendingSync:
+        """Prepares a sync of everything applied so far. Call its `run`, then pass it to `synced_to`."""
+
+    def synced_to(self, point: PendingSync) -> None:
+        """Advances `synced` after `point.run` has returned."""
+
+    def snapshot(self) -> Snapshot:
+        """The current state as open files, for `respkv.storage.opening.install_snapshot`. Raises `OSError`."""
+
+    def fail(self) -> None:
+        """Marks the engine as failed: writes raise `Failed`, and `close` does not sync."""
+
+    def close(self) -> None:
+        """Syncs and closes the engine. May be called more than once."""
+
+    def __enter__(self) -> Self: ...
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None: ...
+
+    # --- maintenance
+
+    segment_bytes: int
+    """The target size of a data file."""
+    merge_dead_ratio: float
+    """The share of dead bytes above which a data file is compacted."""
+    reserve_bytes: int
+    """The disk space that maintenance must leave free."""
+    is_busy: bool
+    """Set by the caller under heavy write load: compacting the newest data is then postponed."""
+
+    def maintain(self) -> Iterator[Callable[[], None] | None]:
+        """Does the background work that is due, in slices of about 2 ms. The iterator may be dropped at any yield.
+
+        Yields None between slices, or a blocking job that must be run, in any thread, before the iterator is resumed.
+        """
+
+    def reclaim(self, *, wholly: bool = False) -> None:
+        """Asks `maintain` to free disk space even for a small gain: once or, with `wholly`, until none is left."""
+
+    @property
+    def reclaiming(self) -> bool:
+        """Whether `maintain` has yet to complete a request of `reclaim`."""
+
+    def verify(self) -> Iterator[Callable[[], None] | None]:
+        """Verifies the checksums of all data, in slices like `maintain`. Raises `Damaged`."""
+
+    # --- statistics
+
+    written_bytes: int
+    """The bytes that entries have appended since the engine was opened."""
+
+    @property
+    def file_count(self) -> int:
+        """The number of open data files."""
+
+    @property
+    def file_bytes(self) -> int:
+        """The bytes in use in all data files."""
+
+    @property
+    def live_bytes(self) -> int:
+        """An estimate of the part of `file_bytes` that compaction cannot free."""
+
+    def stored_bytes(self, key: bytes) -> int:
+        """The disk space used by the current records of `key`."""
+
+    def index_bytes(self, buckets: range | None = None) -> int:
+        """The memory used by the key index, or by its part for `buckets`, excluding the keys themselves."""
+
+    @property
+    def expiry_index_bytes(self) -> int:
+        """The memory used by the table of expiries."""
+
+    def key_index_bytes(self, key: bytes) -> int:
+        """The memory used by `key`, including its share of both tables."""

@@ -29,7 +29,7 @@ def open_engine(
         Damaged: the data is corrupt.
         OSError: the files cannot be read or written.
     """
-    return Bitcask(
+    engine = Bitcask(
         path,
         buckets=buckets,
         bucket_of=bucket_of,
@@ -40,6 +40,8 @@ def open_engine(
         merge_dead_ratio=merge_dead_ratio,
         cache_bytes=cache_bytes,
     )
+    engine.index_expiries()  # now, so that no command has to wait for it
+    return engine
 
 
 def install_snapshot(path: Path, incoming: Path, disk: Disk) -> None:

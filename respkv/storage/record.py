@@ -6,8 +6,7 @@ All integers are little endian.
 | ------ | ----------- | ----------- | ------------------------------------------------------------------------- |
 | 0      | 1           | type        | 0 tombstone, 1 string, 2.. the later data types, 255 clear                |
 | 1      | 8           | expire_ms   | i64, milliseconds since the epoch; 0: the key does not expire; negative:  |
-|        |             |             | a delta, which changes a part of what the key has
-(`respkv.storage.bitcask.chain`) |
+|        |             |             | a delta, which changes a part of the value (`respkv.storage.delta`)       |
 | 9      | 4           | key_bytes   | u32                                                                       |
 | 13     | 4           | value_bytes | u32                                                                       |
 | 17     | key_bytes   | key         |                                                                           |
@@ -49,9 +48,27 @@ PART_BYTES = 1 << 20
 
 KEY_BYTES_MAX = VALUE_BYTES_MAX = 0xFFFFFFFF
 
+TOMBSTONE_FIELD = -(1 << 63)
+CLEAR_FIELD = TOMBSTONE_FIELD + 1
+"""Where columns tell what records have as their `expire_ms`, these two stand for what has no value."""
+
 _HEADER = Struct("<BqII")
 _PLAIN_HEADER = Struct("<9sII")
 _CRC = Struct("<I")
+
+
+class Columns(NamedTuple):
+    """Records as they are written, one behind the other, and beside each its bucket, key and size in bytes.
+
+    fields   what each has as its `expire_ms`, `TOMBSTONE_FIELD`, or (the first ones only) `CLEAR_FIELD`; empty if
+             all are strings that do not expire
+    """
+
+    buckets: list[int]
+    keys: list[bytes]
+    sizes: list[int]
+    records: bytes
+    fields: Sequence[int] = ()
 
 
 class Record(NamedTuple):

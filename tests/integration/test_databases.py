@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from inspect import isfunction, signature
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +13,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from respkv.cluster.slots import SLOTS, slot_of
-from respkv.keyspace.databases import KEYS
-from respkv.keyspace.db import Db
 from respkv.keyspace.system import (
     BUCKETS,
     DATABASES_MAX,
@@ -55,14 +52,6 @@ def test_no_bucket_is_for_two() -> None:
 @pytest.mark.parametrize("key", [part_key(b"familyid", 1), system_key(b"users"), RESERVED, RESERVED + b"\0x"])
 def test_what_is_no_clients_key_is_hidden(key: bytes) -> None:
     assert (client_key(key), bucket_of(key) in HIDDEN) == ((-1, key), True)
-
-
-def test_methods_of_db_call_keys_so() -> None:
-    """By these names a database knows what to change."""
-    public = [method for name, method in vars(Db).items() if isfunction(method) and not name.startswith("_")]
-    parameters = [each for method in public for each in signature(method).parameters.values()]
-    names = {each.name for each in parameters if re.fullmatch(r"bytes|\w+\[bytes\]", str(each.annotation))}
-    assert names - KEYS <= {"value", "values", "data", "records", "event", "name", "prefix"}, "a key, or add it here"
 
 
 # --- commands

@@ -24,6 +24,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from respkv.fileio.disk import Disk
 from respkv.storage import Batch, Bitcask, Record, batch, check, encode_puts
+from respkv.storage import delta as delta_format
 from respkv.storage.batch import Patch
 from respkv.storage.bitcask import bitcask, chain, reading
 from respkv.storage.columns import SIZE_MASK
@@ -395,7 +396,7 @@ def test_what_a_failed_sync_has_dropped_is_on_the_disk_once_the_log_is_open_agai
 SHORT = [b"", b"a", b"b", b"key:1", b"key:2", b"key:3", b"long" * 20]
 KEYS = st.sampled_from([*SHORT, b"k" * 4074, b"k" * 4075])  # from the latter two on a location does not tell the size
 VALUES = st.one_of(st.binary(max_size=40), st.integers(0, 5000).map(lambda size: b"v" * size))
-EXPIRIES = st.sampled_from([0, 0, 0, 1, 1 << 40, chain.EXPIRY_MAX, chain.EXPIRY_MAX + 1, (1 << 63) - 1])
+EXPIRIES = st.sampled_from([0, 0, 0, 1, 1 << 40, delta_format.EXPIRY_MAX, delta_format.EXPIRY_MAX + 1, (1 << 63) - 1])
 Change = tuple[list[tuple[float, bytes]], int]
 CHANGES = st.tuples(st.lists(st.tuples(st.floats(0, 1.5), st.binary(max_size=20)), max_size=3), EXPIRIES)
 
@@ -476,7 +477,9 @@ class BitcaskMachine(RuleBasedStateMachine):
             self._committed()
 
     @precondition(lambda self: self.model)
-    @rule(data=st.data(), expiries=st.lists(EXPIRIES.filter(lambda at_ms: at_ms <= chain.EXPIRY_MAX), max_size=4))
+    @rule(
+        data=st.data(), expiries=st.lists(EXPIRIES.filter(lambda at_ms: at_ms <= delta_format.EXPIRY_MAX), max_size=4)
+    )
     def change_expiries(self, data: st.DataObject, expiries: list[int]) -> None:
         keys = data.draw(st.lists(st.sampled_from(sorted(self.model)), min_size=4, max_size=4))
         batch = self.cask.batch()

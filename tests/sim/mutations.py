@@ -669,15 +669,17 @@ def dropped_run_leaves_strings(replace: Callable[..., None]) -> None:
 
 @mutation("only who has run a command knows when its key expires", **_SHORT_LIVES)
 def deadlines_of_own_runs(replace: Callable[..., None]) -> None:
-    original = Db.applied
+    original = Bitcask.append
 
-    def applied(self: Db, columns: Any, changes: Any = None) -> None:
-        if changes is None and columns.fields and columns.fields[0] != CLEAR_FIELD:
-            self.idle.forget(columns.keys)
-        else:
-            original(self, columns, changes)
+    def append(self: Bitcask, index: int, term: int, clock_ms: int, columns: Any, written: Any = None) -> None:
+        deadlines = self._deadlines
+        if not written and columns.fields and columns.fields[0] != CLEAR_FIELD:
+            self._deadlines = None
+        original(self, index, term, clock_ms, columns, written or {})
+        if self._deadlines is None:
+            self._deadlines = deadlines
 
-    replace(Db, "applied", applied)
+    replace(Bitcask, "append", append)
 
 
 @mutation("a write that finds nothing to write gets no entry", **_UNEQUAL_CLOCKS)

@@ -154,7 +154,7 @@ def _write_shard(
     total = len(machine.engine)
     for number in range(DATABASES_MAX):
         db = machine.db.database(number)
-        for name in sorted(db.keys, key=db.place_of):
+        for name in sorted(db.keys, key=db.disk_order):
             payload = dump(db, [b"DUMP", name], context)
             writer.add(number, name, db.expire_at_ms(name), payload)
             if payload[0] == streams.CODE and _has_unportable_item(db, name):

@@ -16,7 +16,7 @@ from respkv.keyspace.collections.memory import Pages
 from respkv.keyspace.collections.streams import StreamValue
 from respkv.keyspace.collections.values import Collection, Mapping
 from respkv.keyspace.values import PARTED
-from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.engine import Engine
 
 MEMORY_BYTES: Final = 8 << 20
 
@@ -24,7 +24,7 @@ MEMORY_BYTES: Final = 8 << 20
 class Applied:
     """Those of one `Bitcask`, expired ones included."""
 
-    def __init__(self, engine: Bitcask) -> None:
+    def __init__(self, engine: Engine) -> None:
         self.pages = Pages(engine, MEMORY_BYTES)
         self.encodings = Encodings()  # the defaults, so that the order of items does not depend on a node's settings
 

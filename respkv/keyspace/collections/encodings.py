@@ -14,9 +14,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import takewhile
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
-from respkv.keyspace.collections.values import Collection, Mapping
+from respkv.keyspace.collections.pages import Page
 from respkv.keyspace.values import HASH, SET, SORTED_SET, STREAM
 
 _INTEGER_BYTES_MAX: Final = 20
@@ -35,6 +35,17 @@ LIMITS: Final = (
 """Redis's parameters for the fields of `Encodings`."""
 
 
+class _Collection(Protocol):
+    """The part of a `Collection` that determines its encoding."""
+
+    @property
+    def type(self) -> int: ...
+    @property
+    def root(self) -> Page: ...
+    def __len__(self) -> int: ...
+    def items(self) -> Iterable[tuple[bytes, Any]]: ...
+
+
 class Encodings(NamedTuple):
     """From where on they are large; see `LIMITS`."""
 
@@ -47,8 +58,8 @@ class Encodings(NamedTuple):
     """So many are in one part of a stream, of which `XTRIM ... ~` removes whole ones; 0: any number."""
     hyperloglog_bytes: int = 3000
 
-    def of(self, collection: Collection) -> str:
-        if not isinstance(collection, Mapping):
+    def of(self, collection: _Collection) -> str:
+        if collection.type not in _NAMES:
             return "stream" if collection.type == STREAM else "quicklist"
         kind, count = collection.type, len(collection)
         is_large = collection.root.was_large or any(

@@ -24,8 +24,7 @@ from respkv.keyspace.suspension import Check
 from respkv.keyspace.system import FAMILY_BYTES, TYPE, part_key, timer_key
 from respkv.keyspace.values import HASH, LIST, PARTED, SET, SORTED_SET, STREAM, InDoubt
 from respkv.storage.batch import GONE, Batch, is_expiry
-from respkv.storage.bitcask.bitcask import Bitcask
-from respkv.storage.bitcask.chain import newest
+from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged
 from respkv.storage.record import Record
 
@@ -58,7 +57,7 @@ def _root_class(record_type: int) -> type[Page]:
 class Pages:
     """Those of one shard. `check` is called for each page that is visited (`respkv.keyspace.suspension`)."""
 
-    def __init__(self, engine: Bitcask, memory_bytes: int = MEMORY_BYTES, check: Check = lambda: None) -> None:
+    def __init__(self, engine: Engine, memory_bytes: int = MEMORY_BYTES, check: Check = lambda: None) -> None:
         self._memory_bytes = memory_bytes
         self.check = check
         self._engine = engine
@@ -197,23 +196,22 @@ class Pages:
             Damaged: it cannot be read.
         """
         engine = self._engine
-        bucket = engine.bucket_of(key)
-        place = engine.buckets[bucket].get(key)
-        if place is None:
+        stamp = engine.stamp(key)
+        if stamp is None:
             return None
         if key in self._open:
             raise InDoubt
         root = self._newer.get(key)
         if root is None and self._older:
             root = self._promoted(key)
-        if root is not None and root.place == newest(place):
+        if root is not None and root.stamp == stamp:
             return root
-        records = engine.versions(key, bucket)
+        records = engine.versions(key, engine.bucket_of(key))
         if not records or records[0].type & ~PARTED not in _TYPES:
             return None
         record_type = records[0].type
         root = _root_class(record_type).load(record_type, key, records)
-        root.place = newest(place)
+        root.stamp = stamp
         self._keep(key, root)
         self._make_room(root.counted_bytes)
         return root
@@ -306,7 +304,7 @@ class Pages:
     def outlast(self, key: bytes) -> None:
         """The run gives `key` another expiry: what is in memory of it stays right."""
         root = self._newer.get(key)
-        if root is not None and root.place == newest(self._engine.buckets[self._engine.bucket_of(key)].get(key, 0)):
+        if root is not None and root.stamp == self._engine.stamp(key):
             self._outlasting[key] = root
 
     def renamed(self, root: Page, key: bytes) -> Page:
@@ -347,9 +345,9 @@ class Pages:
 
     def settle(self) -> None:
         """The run's entry is applied."""
-        buckets, bucket_of = self._engine.buckets, self._engine.bucket_of
+        stamp_of = self._engine.stamp
         for key, root in (*self._open.items(), *self._outlasting.items()):
-            root.place = newest(buckets[bucket_of(key)][key])
+            root.stamp = stamp_of(key)
         self.new_names.update(self._names)
         self._open, self._outlasting, self._names = {}, {}, []
 
@@ -360,7 +358,7 @@ class Pages:
                 return root
             self.drop(key)
             root = self._newer[key] = self._parted(batch, key, root, pieces)
-        if root.place < 0:
+        if root.stamp is None:
             name = part_key(root.family, 0)
             batch.changes[name] = Record(TYPE, 0, key)
             self._names.append(name)

@@ -9,16 +9,13 @@ All parts are gone over at the start and when something is gone. Otherwise colle
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from respkv.keyspace.collections.pages import decode
+from respkv.keyspace.collections.values import CollectionOwner
 from respkv.keyspace.system import PARTS_BUCKET, is_name, part_of
 from respkv.keyspace.values import PARTED
-from respkv.storage.bitcask.bitcask import Bitcask
-from respkv.storage.bitcask.chain import links
-
-if TYPE_CHECKING:
-    from respkv.keyspace.db import Db
+from respkv.storage.engine import Engine
 
 PARTS_MAX: Final = 256
 """So many are found at once."""
@@ -35,7 +32,7 @@ class Orphans:
     `new_names` gets those of the collections that become large from now on.
     """
 
-    def __init__(self, engine: Bitcask, new_names: set[bytes]) -> None:
+    def __init__(self, engine: Engine, new_names: set[bytes]) -> None:
         self._engine = engine
         self._new_names = new_names
         self._seen: dict[bytes, _Seen] = {}  # by the names of collections
@@ -57,11 +54,11 @@ class Orphans:
         gone: list[bytes] = []
         reads = 0
         for count, (name, before) in enumerate(list(self._seen.items()), 1):
-            place = self._engine.buckets[PARTS_BUCKET].get(name)
-            if place is None:  # no part of it is left
+            stamp = self._engine.stamp(name)
+            if stamp is None:  # no part of it is left
                 del self._seen[name]
                 continue
-            seen = self._owner(name, place, before)
+            seen = self._owner(name, stamp, before)
             if seen is None:
                 gone.append(name)
             else:
@@ -75,29 +72,27 @@ class Orphans:
         else:
             self._none_at = applied
 
-    def _owner(self, name: bytes, place: int, seen: _Seen) -> _Seen | None:
+    def _owner(self, name: bytes, stamp: int, seen: _Seen) -> _Seen | None:
         """What is to be known of the collection with this name, which is there; None if the collection is gone. `seen`:
         what was known."""
         engine = self._engine
-        if seen[0] != place:
+        if seen[0] != stamp:
             record = engine.get(name, PARTS_BUCKET)
             assert record is not None
-            seen = (place, record.value, -1)
-        _, key, root_at = seen
-        bucket = engine.bucket_of(key)
-        place_of_root = engine.buckets[bucket].get(key)
-        if place_of_root is None:
+            seen = (stamp, record.value, -1)
+        _, key, seen_base_stamp = seen
+        base_stamp = engine.base_stamp(key)
+        if base_stamp is None:
             return None
-        base_at = links(place_of_root)[-1]
-        if base_at == root_at:
+        if base_stamp == seen_base_stamp:
             return seen
-        base = engine.base(key, bucket)
+        base = engine.base(key, engine.bucket_of(key))
         if base is None or not base.type & PARTED or decode(base.value)[0] != part_of(name)[0]:
             return None
-        return place, key, base_at
+        return stamp, key, base_stamp
 
     def _all_parts(self) -> Iterator[list[bytes]]:
-        parts = list(self._engine.buckets[PARTS_BUCKET])
+        parts = self._engine.keys_in(PARTS_BUCKET)
         for start in range(0, len(parts), _LOOKS):
             yield parts[start : start + _LOOKS]
 
@@ -115,6 +110,6 @@ def _some(keys: list[bytes]) -> Iterator[list[bytes]]:
         yield keys[start : start + PARTS_MAX]
 
 
-def remove_orphans(db: Db, keys: list[bytes]) -> int:
+def remove_orphans(db: CollectionOwner, keys: list[bytes]) -> int:
     """Returns how many were there."""
     return sum(map(db.written.delete, keys))

@@ -1,6 +1,6 @@
 """Pages: what one record of a collection holds, in memory, and what has changed since it was written.
 
-A record is an *image* of the whole page, or a delta (`respkv.storage.bitcask.chain`): operations on what was there
+A record is an *image* of the whole page, or a delta (`respkv.storage.delta`): operations on what was there
 before, in order. All of it is MessagePack.
 
 | page     | holds                                         | image                      | operations            |
@@ -28,7 +28,7 @@ import msgspec
 from respkv.fileio.checksum import crc32
 from respkv.keyspace.suspension import Check, in_pieces, sorted_in_pieces
 from respkv.keyspace.values import HASH, SET
-from respkv.storage.bitcask.chain import EXPIRY_MAX, flagged
+from respkv.storage.delta import EXPIRY_MAX, flagged
 from respkv.storage.record import Record
 
 PAGE_ITEMS_MAX = 512
@@ -100,7 +100,7 @@ class _Standing(msgspec.Struct, kw_only=True, gc=False, eq=False):
     due_ms: int = 0
     counted_bytes: int = 0
     held_bytes: int = 0
-    place: int = -1
+    stamp: int | None = None
     was_large: bool = False
     base_bytes: int = 0
     delta_bytes: int = 0

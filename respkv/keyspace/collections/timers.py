@@ -13,26 +13,23 @@ fields may expire at once that a timer has to ring again for the others.
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.pages import Page
+from respkv.keyspace.collections.values import CollectionOwner
 from respkv.keyspace.events import GENERIC
 from respkv.keyspace.events import HASH as HASH_EVENT
-from respkv.keyspace.system import TIMERS_BUCKET, TYPE, timer_key
+from respkv.keyspace.system import TYPE, timer_key
 from respkv.keyspace.values import HASH, InDoubt
 from respkv.storage.batch import GONE
 from respkv.storage.record import Record
-
-if TYPE_CHECKING:
-    from respkv.keyspace.db import Db
-
 
 FIELDS_MAX: Final = 30_000
 """So many are looked at in one go where nobody waits for it. That takes about 10 ms."""
 
 
-def without_expired(db: Db, key: bytes, root: Page) -> Page | None:
+def without_expired(db: CollectionOwner, key: bytes, root: Page) -> Page | None:
     """The hash under `key` without the fields that have expired; None if those are all.
 
     Raises:
@@ -45,7 +42,7 @@ def without_expired(db: Db, key: bytes, root: Page) -> Page | None:
     return value.root if len(value) else None
 
 
-def _remove(db: Db, value: HashValue, fields_max: int) -> int:
+def _remove(db: CollectionOwner, value: HashValue, fields_max: int) -> int:
     """As `HashValue.remove_expired`. Returns how many fields it has looked at."""
     removed, looked = value.remove_expired(fields_max)
     if removed:
@@ -55,7 +52,7 @@ def _remove(db: Db, value: HashValue, fields_max: int) -> int:
     return looked
 
 
-def ring(db: Db, key: bytes, fields_max: int) -> int:
+def ring(db: CollectionOwner, key: bytes, fields_max: int) -> int:
     """The timer of the hash under `key` has expired: removes fields, and sets the timer anew. Returns how many
     fields it has looked at."""
     value = db.collection(HashValue, key, whole=False) if db.type_of(key) == HASH else None
@@ -65,9 +62,3 @@ def ring(db: Db, key: bytes, fields_max: int) -> int:
     due_ms = 0 if value is None else value.root.due_ms
     db.written.changes[timer_key(key)] = Record(TYPE, due_ms, b"") if due_ms else GONE
     return looked
-
-
-def stop(db: Db, key: bytes) -> None:
-    """What `key` had is gone."""
-    if db.engine.buckets[TIMERS_BUCKET]:
-        db.written.delete(timer_key(key), TIMERS_BUCKET)

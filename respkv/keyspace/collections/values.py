@@ -10,20 +10,43 @@ import random
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import chain
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import Any, ClassVar, Final, Protocol, TypeVar
 
 from respkv.fileio.checksum import crc32
+from respkv.keyspace.collections.encodings import Encodings
+from respkv.keyspace.collections.memory import Pages
 from respkv.keyspace.collections.pages import Bound, Fields, Page
 from respkv.keyspace.collections.tree import Node, Path, Root, count_items
 from respkv.keyspace.suspension import in_pieces
 from respkv.keyspace.values import PARTED
 from respkv.reply_limit import Meter
-
-if TYPE_CHECKING:
-    from respkv.keyspace.db import Db
+from respkv.storage.batch import Batch
 
 WAYS_UNCHECKED: Final = 16
 """Not each look for an item is worth a look at the clock (`respkv.keyspace.suspension`)."""
+
+
+C = TypeVar("C", bound="Collection")
+
+
+class CollectionOwner(Protocol):
+    """The part of `Db` that collections and their timers use."""
+
+    now_ms: int
+    pages: Pages
+    encodings: Encodings
+
+    @property
+    def batch(self) -> Batch | None: ...
+    @property
+    def written(self) -> Batch: ...
+    def type_of(self, key: bytes) -> int: ...
+    def expire_at_ms(self, key: bytes) -> int: ...
+    def collection(self, kind: type[C], key: bytes, *, whole: bool = True) -> C | None: ...
+    def open_collection(self, key: bytes, root: Page) -> None: ...
+    def set_collection(self, kind: type[Collection], key: bytes, items: Any, expire_at_ms: int) -> None: ...
+    def delete(self, key: bytes) -> bool: ...
+    def notify(self, kind: int, event: bytes, key: bytes) -> None: ...
 
 
 class Collection:
@@ -33,7 +56,7 @@ class Collection:
     type: ClassVar[int]
     may_be_empty: ClassVar[bool] = False
 
-    def __init__(self, db: Db, key: bytes, root: Page) -> None:
+    def __init__(self, db: CollectionOwner, key: bytes, root: Page) -> None:
         self._db = db
         self._changes = False
         self.key = key
@@ -50,6 +73,10 @@ class Collection:
     def content(self) -> Any:
         """All items, for `page_of`."""
         raise NotImplementedError
+
+    def items(self) -> Iterable[tuple[bytes, Any]]:
+        """The fields and values of a hash, set or sorted set. Lists and streams have none."""
+        return ()
 
     def _change(self) -> None:
         """Something is about to be changed."""

@@ -22,8 +22,7 @@ from __future__ import annotations
 import errno
 import math
 import os
-import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -31,29 +30,29 @@ from types import TracebackType
 from typing import Self
 
 from respkv.fileio.disk import DIRECTORY_MODE, Disk
-from respkv.storage.batch import CLEAR_FIELD, TOMBSTONE_FIELD, Batch, Columns
+from respkv.storage.batch import Batch
 from respkv.storage.bitcask import chain, snapshot
-from respkv.storage.bitcask.chain import CHAIN_MIN
+from respkv.storage.bitcask.chain import CHAIN_MIN, newest
 from respkv.storage.bitcask.datafile import DataFile, lock
+from respkv.storage.bitcask.deadlines import Deadlines
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FRAME_HEAD_BYTES, FileHead, encode_head
-from respkv.storage.bitcask.keydir import FILE_BYTES_MAX, FILES_MAX, Keydir, locate_all
+from respkv.storage.bitcask.keydir import FILE_BYTES_MAX, FILES_MAX, Keydir, locate, locate_all
 from respkv.storage.bitcask.maintenance import Maintenance
-from respkv.storage.bitcask.reading import Measure, Reader
+from respkv.storage.bitcask.queries import KeydirQueries
 from respkv.storage.bitcask.recovery import Recovery
 from respkv.storage.bitcask.slices import Task, slices
-from respkv.storage.bitcask.snapshot import Snapshot
 from respkv.storage.bitcask.syncing import SyncPoint
+from respkv.storage.bitcask.write_times import WriteTimes
+from respkv.storage.engine import PendingSync, Snapshot
 from respkv.storage.errors import Damaged, Failed
-from respkv.storage.record import LongRecord, pieces_of
-
-__all__ = ["Bitcask", "Measure"]
+from respkv.storage.record import CLEAR_FIELD, TOMBSTONE_FIELD, Columns, LongRecord, pieces_of
 
 _JOIN_BYTES_MAX = 1 << 20
 _NOTHING: Mapping[bytes, object] = {}
 
 
-class Bitcask(Reader):
-    """An open directory.
+class Bitcask(KeydirQueries):
+    """An open directory. Implements `respkv.storage.engine.Engine`.
 
     Args:
         path: the directory; made when it is missing.
@@ -98,7 +97,8 @@ class Bitcask(Reader):
         self._merge_dead_ratio = merge_dead_ratio
         self.failed = False
         """A write or sync failed: everything but reading is refused until the directory is opened again."""
-        self._key_counts: tuple[int, dict[range | None, int]] = (-1, {})  # `applied`, and what was counted then
+        self._write_times = WriteTimes()
+        self._appended = (0, 0, 0)  # file number, start and end of the records of the last frame
         self.written_bytes = 0
         """By commits, since the directory was opened."""
         self.reserve_bytes = 0
@@ -155,38 +155,20 @@ class Bitcask(Reader):
             self._merge_dead_ratio = ratio
             self._maintenance.expect_dead()
 
-    def __len__(self) -> int:
-        return self.key_count()
+    def appended_stamps(self) -> Container[int]:
+        """The range of locations that the records of the last commit occupy."""
+        number, start, end = self._appended
+        return range(locate(number, start, 0), locate(number, end, 0))
 
-    def key_count(self, buckets: range | None = None) -> int:
-        """The number of keys, or of those in these buckets. The first call after a commit counts them."""
-        if self._key_counts[0] != self.applied:
-            self._key_counts = (self.applied, {})
-        counts = self._key_counts[1]
-        if buckets not in counts:
-            counts[buckets] = (
-                len(self._keydir) if buckets is None else sum(map(len, self.buckets[buckets.start : buckets.stop]))
-            )
-        return counts[buckets]
+    def mark_time(self) -> None:
+        """Records how far the log has grown by `clock_ms`, for `written_ms`. Call it about once a second."""
+        self._write_times.mark(self.files, self.clock_ms)
 
-    @property
-    def expiring_count(self) -> int:
-        """The number of keys that have an expiry."""
-        return len(self.expires)
-
-    def any_expiring(self, keys: Iterable[bytes]) -> bool:
-        """Whether at least one of `keys` has an expiry."""
-        expires = self.expires
-        return not expires.keys().isdisjoint(keys) if expires else False
-
-    def index_bytes(self, buckets: range | None = None) -> int:
-        """The memory used by the keydir's hash tables, or by those of `buckets`, excluding the keys themselves."""
-        return sum(map(sys.getsizeof, self.buckets if buckets is None else self.buckets[buckets.start : buckets.stop]))
-
-    @property
-    def expiry_index_bytes(self) -> int:
-        """The memory used by the hash table of expiries."""
-        return sys.getsizeof(self.expires)
+    def written_ms(self, keys: Iterable[bytes]) -> list[int]:
+        """For each of `keys`, which must be stored, a time at or after its last write."""
+        buckets, bucket_of = self.buckets, self.bucket_of
+        locations = [newest(buckets[bucket_of(key)][key]) for key in keys]
+        return self._write_times.of(locations, self.files, self.clock_ms)
 
     # ------------------------------------------------------------------ writing
 
@@ -282,6 +264,8 @@ class Bitcask(Reader):
             for key in keys[: fields.count(CLEAR_FIELD)]:
                 keydir.clear(key)
             self.cache.clear()
+            if self._deadlines is not None and self.expires is not keydir.expires:
+                self._deadlines = Deadlines(keydir.expires)
             self.expires = keydir.expires
             self._maintenance.expect_dead()
         if self.cache:
@@ -298,6 +282,9 @@ class Bitcask(Reader):
                 gone_bytes += size
                 if field == TOMBSTONE_FIELD:
                     keydir.delete(bucket, key)
+        if fields and self._deadlines is not None:
+            self._deadlines.add_records(keys, fields)
+        self._appended = active.number, offset, active.length
         active.rows += len(keys)
         active.put_bytes += sum(sizes) - gone_bytes
         active.tombstone_bytes += gone_bytes
@@ -410,7 +397,7 @@ class Bitcask(Reader):
         unsynced = [file for file in self.files if file.synced_length < file.length and not file.sealed]
         return SyncPoint(self, unsynced)
 
-    def synced_to(self, point: SyncPoint) -> None:
+    def synced_to(self, point: PendingSync) -> None:
         """Takes note of a sync point whose `run` has returned. Points may come back in any order."""
         point.finish()
         if point.index > self.synced:

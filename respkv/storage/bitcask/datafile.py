@@ -21,18 +21,15 @@ import os
 import re
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from respkv.fileio.disk import Disk
 from respkv.fileio.reader import AHEAD_BYTES, Contents
 from respkv.storage import record
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FileHead
+from respkv.storage.columns import Records
 from respkv.storage.errors import Damaged, Locked
 from respkv.system import platform
-
-if TYPE_CHECKING:
-    from respkv.storage.bitcask.hint import Hint
-    from respkv.storage.columns import Records
 
 DATA_SUFFIX = ".data"
 HINT_SUFFIX = ".hint"
@@ -200,12 +197,6 @@ class DataFile:
         self.rows += len(records.keys)
         self.put_bytes += records.size - gone
         self.tombstone_bytes += gone
-
-    def take_sizes(self, hint: Hint) -> None:
-        """Takes over what the file's hint knows about its records."""
-        self.rows = len(hint)
-        self.put_bytes = hint.put_bytes
-        self.tombstone_bytes = hint.tombstone_bytes
 
     def contents(self, *, ahead_bytes: int = AHEAD_BYTES) -> Contents:
         """The file as it is now, to be read as a buffer; what cannot be read raises `Damaged`."""

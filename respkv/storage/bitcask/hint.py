@@ -92,6 +92,12 @@ class Hint:
         self._expiries = array("q")
         self._blob = bytearray()
 
+    def copy_sizes_to(self, file: DataFile) -> None:
+        """Sets the record count and byte totals of `file`, which this hint describes."""
+        file.rows = len(self)
+        file.put_bytes = self.put_bytes
+        file.tombstone_bytes = self.tombstone_bytes
+
     def __len__(self) -> int:
         """The number of rows."""
         return len(self._places)

@@ -20,8 +20,9 @@ from operator import contains, itemgetter, or_
 
 from respkv.fileio.checksum import crc32
 from respkv.storage import record
-from respkv.storage.bitcask.chain import expiry_of, extended
+from respkv.storage.bitcask.chain import extended
 from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK, Records
+from respkv.storage.delta import expiry_of
 from respkv.storage.errors import UnknownGroup
 
 NUMBER_SHIFT = 44

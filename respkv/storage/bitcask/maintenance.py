@@ -28,7 +28,6 @@ from contextlib import suppress
 from itertools import repeat
 from operator import and_
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import structlog
 
@@ -39,13 +38,11 @@ from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FRAME_HEAD_BYTES, SEAL
 from respkv.storage.bitcask.hint import Hint
 from respkv.storage.bitcask.keydir import FILE_BYTES_MAX, NUMBER_SHIFT, offset_of
 from respkv.storage.bitcask.live import locations
+from respkv.storage.bitcask.log import Log
 from respkv.storage.bitcask.merge import Merge
 from respkv.storage.bitcask.slices import Steps, Task, slices
 from respkv.storage.columns import SIZE_MASK
 from respkv.storage.errors import Damaged
-
-if TYPE_CHECKING:
-    from respkv.storage.bitcask.bitcask import Bitcask
 
 log = structlog.get_logger(__name__)
 
@@ -64,7 +61,7 @@ _EMPTY_BYTES = FILE_HEAD_BYTES + FRAME_HEAD_BYTES
 class Maintenance:
     """The background work of one `Bitcask`. What has been begun stays here when a caller drops its iterator."""
 
-    def __init__(self, cask: Bitcask) -> None:
+    def __init__(self, cask: Log) -> None:
         self._cask = cask
         self._closed = False
         self._steps: Steps | None = None
@@ -216,7 +213,7 @@ class Maintenance:
             self._hints_from = self._runs + NO_ROOM_RUNS
             return
         file.hinted = True
-        file.take_sizes(hint)
+        hint.copy_sizes_to(file)
 
     def _seal(self, file: DataFile) -> Steps:
         """Ends the file. The seal goes behind what is on the disk already: wherever it is found, the file was whole."""

@@ -17,7 +17,6 @@ from __future__ import annotations
 from array import array
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
 
 import structlog
 
@@ -30,12 +29,10 @@ from respkv.storage.bitcask.frame import FRAME_HEAD_BYTES, SEAL_MAGIC, FileHead,
 from respkv.storage.bitcask.hint import Hint
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, locate, offset_of
 from respkv.storage.bitcask.live import Pieces, find
+from respkv.storage.bitcask.log import Log
 from respkv.storage.bitcask.slices import SLICE_BYTES, SLICE_RECORDS, Steps, Task, slices, verify_large
 from respkv.storage.columns import LARGE_BYTES, SIZE_MASK, Records, Row, row_at
 from respkv.storage.errors import Damaged
-
-if TYPE_CHECKING:
-    from respkv.storage.bitcask.bitcask import Bitcask
 
 log = structlog.get_logger(__name__)
 
@@ -51,7 +48,7 @@ _DENSE = 8
 class Merge:
     """The merge of `run`. `hides` says whether older files may hold records that its tombstones are to hide."""
 
-    def __init__(self, cask: Bitcask, run: list[DataFile], hides: bool) -> None:
+    def __init__(self, cask: Log, run: list[DataFile], hides: bool) -> None:
         self._cask = cask
         self._disk = cask.disk
         self._run = run
@@ -238,7 +235,7 @@ class Merge:
         merged.length = merged.synced_length = self._length
         merged.index, merged.term, merged.clock_ms = self._hint.index, self._hint.term, self._hint.clock_ms
         merged.sealed = merged.named = merged.tallied = True
-        merged.take_sizes(self._hint)
+        self._hint.copy_sizes_to(merged)
         merged.live_bytes = merged.put_bytes
         cask.numbered[merged.number] = merged
         cask.replace_files(self._run, merged)

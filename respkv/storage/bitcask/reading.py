@@ -7,38 +7,30 @@ Every record is verified before anything of it becomes an answer; only what lies
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import Literal
 
 from respkv.fileio.checksum import crc32
 from respkv.fileio.disk import Disk
 from respkv.fileio.reader import Read
 from respkv.storage import record
 from respkv.storage.bitcask import chain
-from respkv.storage.bitcask.chain import CHAIN_MIN, BadDelta, expiry_of, links
+from respkv.storage.bitcask.chain import CHAIN_MIN, links
 from respkv.storage.bitcask.datafile import DataFile
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, OFFSET_MASK, Keydir, offset_of
 from respkv.storage.bitcask.tail import Tail
 from respkv.storage.cache import ReadCache
 from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK
+from respkv.storage.delta import BadDelta, Piece, changed, combine, expiry_of, length_of
+from respkv.storage.engine import LONG_BYTES, Measure
 from respkv.storage.errors import Damaged, Failed
 from respkv.storage.record import HEADER_BYTES, OVERHEAD_BYTES, STRING, TRAILER_BYTES, Record
 
-LONG_BYTES = 1024
-"""A value from this length on is worth a record for what changes in it alone (`respkv.storage.bitcask.chain`)."""
 _PIECE_BYTES = 1 << 20
 _MEASURED_MAX = 1000
 _CRC_RESIDUE = record.CRC_RESIDUE
-
-
-class Measure(NamedTuple):
-    """What is known of a value without reading it."""
-
-    type: int
-    expire_ms: int
-    value_bytes: int
 
 
 class Reader:
@@ -128,7 +120,7 @@ class Reader:
         if base.type != STRING:  # what the deltas say is the caller's business: `versions`
             return base._replace(expire_ms=expiry_of(deltas[-1].expire_ms))
         length, pieces = self._combine(place, len(base.value), deltas)
-        value = b"".join(chain.changed([base.value], length, pieces))
+        value = b"".join(changed([base.value], length, pieces))
         return Record(base.type, expiry_of(deltas[-1].expire_ms), value)
 
     def base(self, key: bytes, bucket: int) -> Record | None:
@@ -184,10 +176,10 @@ class Reader:
             raise self._damage(location, error) from error
         return found[1] if found is not None and found[0] == key else None
 
-    def _combine(self, place: int, base_bytes: int, deltas: list[Record]) -> tuple[int, list[chain.Piece]]:
-        """`chain.combine` for the deltas of the chain `place`."""
+    def _combine(self, place: int, base_bytes: int, deltas: list[Record]) -> tuple[int, list[Piece]]:
+        """`combine` for the deltas of the chain `place`."""
         try:
-            return chain.combine(base_bytes, [delta.value for delta in deltas])
+            return combine(base_bytes, [delta.value for delta in deltas])
         except BadDelta as bad:
             raise self._damage(links(place)[-2 - bad.position], bad) from bad
 
@@ -237,7 +229,7 @@ class Reader:
     def _length_by(self, deltas: list[int], key: bytes) -> int:
         """How long the value is with these deltas, the newest first; 0 if they do not say."""
         values = (self._record_at(delta, key).value for delta in deltas)
-        return next((chain.length_of(value) for value in values if value), 0)
+        return next((length_of(value) for value in values if value), 0)
 
     def fingerprint(self, key: bytes) -> bytes:
         """What is stored under `key` in a few bytes, the same in every log that has it; empty when it is absent."""
@@ -306,7 +298,7 @@ class Reader:
         """Every key, bucket by bucket. Writing meanwhile is allowed: a key is seen if it stays in place throughout."""
         return iter(self._keydir)
 
-    def keys_in(self, bucket: int) -> Iterable[bytes]:
+    def keys_in(self, bucket: int) -> list[bytes]:
         """The keys in a bucket, as they are now."""
         return list(self.buckets[bucket])
 
@@ -328,7 +320,7 @@ class LongRead:
         type: int,
         expire_ms: int,
         base_bytes: int,
-        changes: tuple[int, list[chain.Piece]],
+        changes: tuple[int, list[Piece]],
         damaged: Callable[[OSError | None], Damaged],
         read: Read,
     ) -> None:
@@ -344,7 +336,7 @@ class LongRead:
 
     def __iter__(self) -> Iterator[bytes]:
         """Yields the value in pieces; raises `Damaged` in place of the last one if the record is not intact."""
-        return chain.changed(self._base(), self.value_bytes, self._pieces)
+        return changed(self._base(), self.value_bytes, self._pieces)
 
     def _base(self) -> Iterator[bytes]:
         """The value without its deltas."""

@@ -162,7 +162,7 @@ class Recovery:
         if loaded.data_bytes < file.size:  # sealed, but the file's new size did not reach the disk
             file.truncate(loaded.data_bytes)
         file.index, file.term, file.clock_ms = loaded.index, loaded.term, loaded.clock_ms
-        file.take_sizes(loaded)
+        loaded.copy_sizes_to(file)
         file.length = file.size
         file.sealed = file.hinted = True
         loaded.apply(self._keydir, file.number)

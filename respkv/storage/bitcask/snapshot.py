@@ -17,48 +17,17 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, Self
 
 from respkv.fileio.disk import DIRECTORY_MODE, Disk
 from respkv.storage.bitcask.datafile import DATA_SUFFIX, HINT_SUFFIX, Name, list_directory, lock
-
-if TYPE_CHECKING:
-    from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.bitcask.log import Log
+from respkv.storage.engine import Snapshot, SnapshotFile
 
 _INSTALLED = "installed"
 _MOVING = "moving"
 
 
-class SnapshotFile(NamedTuple):
-    """One file: read `length` bytes from the start of `fd` (with `os.pread`), and store them under `name`."""
-
-    name: str
-    fd: int
-    length: int
-
-
-class Snapshot:
-    """The state at `index` in files. The descriptors are its own; `close` it when they have been read."""
-
-    def __init__(self, index: int, term: int, clock_ms: int, files: list[SnapshotFile]) -> None:
-        self.index = index
-        self.term = term
-        self.clock_ms = clock_ms
-        self.files = files
-
-    def close(self) -> None:
-        for file in self.files:
-            os.close(file.fd)
-        self.files = []
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_error: object) -> None:
-        self.close()
-
-
-def take(cask: Bitcask) -> Snapshot:
+def take(cask: Log) -> Snapshot:
     """See `Bitcask.snapshot`. Raises `OSError` when descriptors run out."""
     snapshot = Snapshot(cask.applied, cask.applied_term, cask.clock_ms, [])
     try:

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from respkv.storage.bitcask.datafile import DataFile
-
-if TYPE_CHECKING:
-    from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.bitcask.log import Log
 
 
 class SyncPoint:
@@ -15,7 +11,7 @@ class SyncPoint:
 
     __slots__ = ("_cask", "_files", "_finished", "_name_new", "index")
 
-    def __init__(self, cask: Bitcask, files: list[DataFile]) -> None:
+    def __init__(self, cask: Log, files: list[DataFile]) -> None:
         self.index = cask.applied
         self._cask = cask
         self._files = [(file, file.length) for file in files]

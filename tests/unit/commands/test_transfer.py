@@ -325,7 +325,7 @@ def test_idle_times_are_never_too_long_and_take_bounded_memory(shard: OneShard) 
         shard.db.now_ms = NOW_MS + second * 1000
         shard(f"SET k{second % 5000} 1")
         shard.db.idle.observe()
-    marks = shard.db.idle._marks
+    marks = shard.engine._write_times._marks
     assert all(len(lengths) <= 4097 for lengths, _ in marks.values())
     for number in range(0, 5000, 500):
         true_s = 4999 - number

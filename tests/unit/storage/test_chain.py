@@ -14,12 +14,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from respkv.storage import Bitcask, Damaged, Record, batch, check, record
+from respkv.storage import delta as delta_format
 from respkv.storage.batch import Patch
 from respkv.storage.bitcask import bitcask, chain, live, merge
-from respkv.storage.bitcask.chain import CHAIN_MIN, EXPIRY_MAX, links
+from respkv.storage.bitcask.chain import CHAIN_MIN, links
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES
 from respkv.storage.bitcask.keydir import locate, offset_of
 from respkv.storage.columns import SIZE_MASK
+from respkv.storage.delta import EXPIRY_MAX
 from tests.unit.storage.test_recovery import QuickDisk, abandon, contents
 
 KEY = b"key"
@@ -40,7 +42,7 @@ def cask(tmp_path: Path) -> Iterator[Bitcask]:
         yield cask
 
 
-def change(cask: Bitcask, key: bytes, *pieces: chain.Piece, expire_ms: int | None = None) -> None:
+def change(cask: Bitcask, key: bytes, *pieces: delta_format.Piece, expire_ms: int | None = None) -> None:
     """Commits one patch, which keeps the expiry if none is given."""
     changes = cask.batch()
     patch = changes.patch(key)
@@ -131,22 +133,22 @@ def test_every_expiry_is_kept(tmp_path: Path, expire_ms: int) -> None:
 
 def test_a_chain_grows_by_what_builds_on_it() -> None:
     base, first, expiry, second, joined = (locate(number, 64, 100 * number) for number in range(9, 14))
-    place = chain.extended(base, first, chain.flagged(1))
+    place = chain.extended(base, first, delta_format.flagged(1))
     assert links(place) == [first, base]
     assert chain.base_of(place) == place
-    place = chain.extended(place, expiry, chain.flagged(2, empty=True))
+    place = chain.extended(place, expiry, delta_format.flagged(2, empty=True))
     assert links(place) == [expiry, first, base]
     assert chain.newest(place) == expiry
     assert chain.base_of(place) == place
-    place = chain.extended(place, second, chain.flagged(EXPIRY_MAX))
+    place = chain.extended(place, second, delta_format.flagged(EXPIRY_MAX))
     assert links(place) == [second, first, base]
     assert place & SIZE_MASK == SIZE_MASK
-    place = chain.extended(place, joined, chain.flagged(EXPIRY_MAX, joined=True))
+    place = chain.extended(place, joined, delta_format.flagged(EXPIRY_MAX, joined=True))
     assert links(place) == [joined, base]
     assert links(chain.relinked(place, base, first)) == [joined, first]
     assert links(chain.relinked(place, joined, first)) == [first, base]
     assert chain.relinked(place, second, first) == place
-    place = chain.extended(base, expiry, chain.flagged(EXPIRY_MAX, empty=True))
+    place = chain.extended(base, expiry, delta_format.flagged(EXPIRY_MAX, empty=True))
     assert links(place) == [expiry, base]
     assert chain.base_of(place) == base
 
@@ -174,14 +176,16 @@ pieces = st.lists(st.tuples(st.integers(0, 60), st.binary(max_size=20)), max_siz
 
 
 @given(st.binary(max_size=40), st.lists(pieces, max_size=6), st.integers(0, 40))
-def test_joined_pieces_do_what_they_did_one_by_one(base: bytes, deltas: list[list[chain.Piece]], cut: int) -> None:
+def test_joined_pieces_do_what_they_did_one_by_one(
+    base: bytes, deltas: list[list[delta_format.Piece]], cut: int
+) -> None:
     string, values = bytearray(base), []
     for delta in deltas:
         length = max([len(string), *(offset + len(data) for offset, data in delta)])
-        chain.write_into(string, length, delta)
-        values.append(chain.encode(length, delta) if delta else b"")
-    length, joined = chain.combine(len(base), values)
-    assert b"".join(chain.changed([base[:cut], base[cut:]], length, joined)) == string
+        delta_format.write_into(string, length, delta)
+        values.append(delta_format.encode(length, delta) if delta else b"")
+    length, joined = delta_format.combine(len(base), values)
+    assert b"".join(delta_format.changed([base[:cut], base[cut:]], length, joined)) == string
     assert all(offset + len(data) < after for (offset, data), (after, _) in pairwise(joined))
 
 
@@ -193,9 +197,9 @@ def test_joined_pieces_do_what_they_did_one_by_one(base: bytes, deltas: list[lis
     ],
 )  # fmt: skip
 def test_a_delta_that_does_not_fit_is_refused(value: bytes) -> None:
-    assert chain.combine(9, [b"", pack("<I", 9)]) == (9, [])
-    with pytest.raises(chain.BadDelta) as caught:
-        chain.combine(9, [b"", value, b""])
+    assert delta_format.combine(9, [b"", pack("<I", 9)]) == (9, [])
+    with pytest.raises(delta_format.BadDelta) as caught:
+        delta_format.combine(9, [b"", value, b""])
     assert caught.value.position == 1
 
 

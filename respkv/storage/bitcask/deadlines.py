@@ -10,9 +10,12 @@ quarters of the entries are stale, some lists are cleaned with each deadline tha
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from heapq import heapify, heappop, heappush
 from typing import Final
+
+from respkv.storage.delta import expiry_of
+from respkv.storage.record import CLEAR_FIELD
 
 _SECOND_BITS: Final = 10  # of milliseconds: a second has 1024
 _SLACK: Final = 1000  # so many stale entries are not worth cleaning
@@ -49,6 +52,15 @@ class Deadlines:
         if self._entries > 4 * len(self._expires) + _SLACK:
             self._clean(2 * count)
 
+    def add_records(self, keys: Sequence[bytes], fields: Sequence[int]) -> None:
+        """Indexes the expiries among the records of one commit. `fields` is `Columns.fields`."""
+        if min(fields) > 0:
+            self.add_all(keys, fields)
+            return
+        expiring = [(key, expiry_of(field)) for key, field in zip(keys, fields, strict=True) if field > CLEAR_FIELD]
+        expiring = [(key, at_ms) for key, at_ms in expiring if at_ms]
+        self.add_all([key for key, _ in expiring], [at_ms for _, at_ms in expiring])
+
     def due(self, now_ms: int, limit: int) -> list[bytes]:
         """At most `limit` keys whose deadline is at or before `now_ms`. They come again until they are removed."""
         self._advance(now_ms)
@@ -81,7 +93,7 @@ class Deadlines:
             return []
         weights = [len(self._keys[second]) for second in seconds]
         chosen = [(second, rng.choice(self._keys[second])) for second in rng.choices(seconds, weights, k=wanted)]
-        return [key for second, key in chosen if self._expires.get(key, 0) >> _SECOND_BITS == second]
+        return [key for second, key in chosen if self._expires.get(key, -1) >> _SECOND_BITS == second]
 
     def _advance(self, now_ms: int) -> None:
         """Moves keys that have fallen due to `_due`."""
@@ -97,9 +109,9 @@ class Deadlines:
                 self._to_clean.pop()
                 self._cleaned = []
             if second < now:
-                due.update({key: expires[key] for key in keys if expires.get(key, 0) >> _SECOND_BITS == second})
+                due.update({key: expires[key] for key in keys if expires.get(key, -1) >> _SECOND_BITS == second})
             else:
-                near += {(expires[key], key) for key in keys if expires.get(key, 0) >> _SECOND_BITS == second}
+                near += {(expires[key], key) for key in keys if expires.get(key, -1) >> _SECOND_BITS == second}
                 heapify(near)
         while near and near[0][0] <= now_ms:
             at_ms, key = heappop(near)
@@ -122,7 +134,7 @@ class Deadlines:
         keys = self._keys.get(second, [])
         part = keys[-count:]
         del keys[-count:]
-        live = [key for key in dict.fromkeys(part) if self._expires.get(key, 0) >> _SECOND_BITS == second]
+        live = [key for key in dict.fromkeys(part) if self._expires.get(key, -1) >> _SECOND_BITS == second]
         self._cleaned += live
         self._entries -= len(part) - len(live)
         if not keys:

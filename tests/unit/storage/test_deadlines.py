@@ -8,8 +8,8 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from respkv.keyspace import expiry
-from respkv.keyspace.expiry import Deadlines
+from respkv.storage.bitcask import deadlines as deadlines_module
+from respkv.storage.bitcask.deadlines import Deadlines
 
 
 class DeadlinesMachine(RuleBasedStateMachine):
@@ -19,8 +19,8 @@ class DeadlinesMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.patches = pytest.MonkeyPatch()
-        self.patches.setattr(expiry, "_SECOND_BITS", 2)
-        self.patches.setattr(expiry, "_SLACK", 0)
+        self.patches.setattr(deadlines_module, "_SECOND_BITS", 2)
+        self.patches.setattr(deadlines_module, "_SLACK", 0)
         self.truth: dict[bytes, int] = {}
         self.deadlines = Deadlines(self.truth)
         self.now_ms = 50

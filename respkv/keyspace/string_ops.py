@@ -1,0 +1,134 @@
+"""`StringOps`: writes to strings. A partial update of a large string is written as a delta (`respkv.storage.delta`)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from respkv import errors
+from respkv.keyspace.events import MISS
+from respkv.keyspace.values import STRING
+from respkv.keyspace.view import NO_EXPIRY, Found, length_of
+from respkv.keyspace.write_txn import WriteTxn
+from respkv.storage.batch import Patch, is_expiry
+from respkv.storage.engine import LONG_BYTES, Engine
+
+
+class StringOps(WriteTxn):
+    """Adds string writes to `WriteTxn`."""
+
+    def __init__(self, engine: Engine) -> None:
+        super().__init__(engine)
+        self.patches = True
+        """Whether a partial update of a large string, or a change of expiry, may be written as a delta."""
+
+    def read_string(self, key: bytes) -> bytes | None:
+        """Like `string`, for a write command that returns the old value: the lookup counts as a hit or a miss."""
+        value, changes = self.string(key), self._begin_write()
+        if value is None:
+            changes.misses += 1
+            self.notify(MISS, b"keymiss", key)
+        else:
+            changes.hits += 1
+        return value
+
+    def is_raw(self, key: bytes) -> bool:
+        """Whether a string is known to have been modified in place, for OBJECT ENCODING (`RawStrings`)."""
+        changes = self._changes
+        if changes is not None and (state := changes.batch.changes.get(key)) is not None and not is_expiry(state):
+            return key in changes.raws
+        return key in self._raws
+
+    def set_string(self, key: bytes, value: bytes, expire_at_ms: int = NO_EXPIRY, *, raw: bool = False) -> None:
+        """Sets `key` to a string, or deletes it if `expire_at_ms` has passed. `raw` marks a modification in place."""
+        if self.observer is not None:
+            self.observer.writing(self, key, puts=True)
+        changes = self._begin_write(key)
+        if raw:
+            changes.raws.add(key)
+        if expire_at_ms == NO_EXPIRY or expire_at_ms > self.now_ms:
+            changes.batch.put(key, value, STRING, expire_at_ms)
+        else:
+            changes.batch.delete(key)
+
+    def set_strings(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """Sets each of `keys` to a string without expiry."""
+        changes = self._begin_write()
+        if self.observer is not None or changes.raws or changes.stamps:
+            for key, value in zip(keys, values, strict=True):
+                self.set_string(key, value)
+        else:
+            self._mark_ready(keys)
+            changes.batch.put_strings(keys, values)
+
+    def put_encoded(self, keys: list[bytes], sizes: list[int], records: bytes) -> None:
+        """Executes plain SETs that `respkv.storage.encode_puts` has already encoded as records."""
+        if self.observer is not None:
+            self.observer.putting(self, keys)
+        changes = self._begin_write()
+        changes.long_bytes += len(records)
+        changes.batch.put_encoded([], keys, sizes, records)
+        self._mark_ready(keys)
+        changes.raws.difference_update(keys)
+        if changes.stamps:
+            for key in keys:
+                changes.stamps.pop(key, None)
+
+    def put_long(self, key: bytes, value: list[memoryview]) -> None:
+        """Executes a plain SET whose value is given in chunks."""
+        if self.observer is not None:
+            self.observer.putting(self, [key])
+        changes = self._begin_write(key)
+        changes.long_bytes += sum(map(len, value))
+        changes.batch.put_long(0, key, value)
+
+    def append_to(self, key: bytes, data: bytes, length_max: int) -> int:
+        """Appends `data` to a string and returns its new length. Raises RespError (WRONGTYPE, or too long)."""
+        found = self._find(key)
+        if found is None:
+            self.set_string(key, data)
+            return len(data)
+        length = len(found) if isinstance(found, bytes) else self.string_length(key) or 0
+        if length + len(data) > length_max:
+            raise errors.string_too_long()
+        if not isinstance(found, bytes) or length >= LONG_BYTES:
+            return self.write_part(key, length, data)
+        self.set_string(key, found + data, raw=True)
+        return length + len(data)
+
+    def write_part(self, key: bytes, offset: int, data: bytes) -> int:
+        """Writes `data` into a string as SETRANGE does. Returns the string's length. Raises RespError (WRONGTYPE)."""
+        found = self._find(key)
+        patch = self._patch(key, found)
+        if patch is None:
+            old, expire_at_ms = (found, NO_EXPIRY) if isinstance(found, bytes) else self.string_and_expiry(key)
+            old = old or b""
+            value = b"".join((old[:offset].ljust(offset, b"\0"), data, old[offset + len(data) :]))
+            self.set_string(key, value, expire_at_ms, raw=True)
+            return len(value)
+        if self.observer is not None:
+            self.observer.writing(self, key, puts=True)
+        length = patch.length
+        patch.write(offset, data)
+        self._begin_write().batch.put_bytes += patch.length - length
+        return patch.length
+
+    def _patch(self, key: bytes, found: Found | None) -> Patch | None:
+        """The `Patch` that collects the changes to a large string; None if `key` has to be rewritten in full. `found`
+        is the result of `_find`."""
+        if isinstance(found, bytes) and len(found) < LONG_BYTES:
+            return None
+        if isinstance(found, Patch):
+            self._begin_write(key)
+            return found
+        if found is None or not self.patches or self._batch is None:
+            return None
+        state = self._batch.changes.get(key)
+        if not (state is None or is_expiry(state)) or (not isinstance(found, bytes) and found.type != STRING):
+            return None
+        if (len(found) if isinstance(found, bytes) else length_of(found)) < LONG_BYTES:
+            return None
+        changes = self._begin_write(key)
+        changes.patched.append(key)
+        patch = changes.batch.patch(key)
+        patch.value = self._strings.take(key)
+        return patch

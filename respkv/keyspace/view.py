@@ -1,0 +1,240 @@
+"""`ReadView`: reads the keys of one shard as of a given time.
+
+A key whose expiry is at or before `now_ms`, the only clock here, is absent for every reader. Its record is removed
+later, by a log entry. Methods take stored keys (`respkv.keyspace.system`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from respkv import errors
+from respkv.keyspace.idle import IdleTimes
+from respkv.keyspace.strings import HeldStrings
+from respkv.keyspace.suspension import Suspender
+from respkv.keyspace.system import (
+    NONE,
+    RECORDS_BUCKET,
+    SystemRecord,
+    system_key,
+    unpack,
+)
+from respkv.keyspace.usage import Frequency, Recency, Usage
+from respkv.keyspace.values import PARTED, STRING, InDoubt
+from respkv.reply import RespError
+from respkv.reply_limit import Meter
+from respkv.storage.batch import Batch, Patch, is_expiry
+from respkv.storage.engine import Engine, ExpiryIndex, Measure
+from respkv.storage.record import LongRecord, Record
+
+NO_EXPIRY: Final = 0
+
+Found = bytes | Record | Patch | Measure
+"""The contents of a live key, without loading a large value. `bytes` stands for a string without expiry."""
+
+
+def length_of(found: Record | Patch | Measure) -> int:
+    """The length of a string value, whether or not it is loaded."""
+    if isinstance(found, Record):
+        return len(found.value)
+    return found.length if isinstance(found, Patch) else found.value_bytes
+
+
+def _with_expiry(found: bytes | Record | Measure, expire_ms: int) -> Record | Measure:
+    return Record(STRING, expire_ms, found) if isinstance(found, bytes) else found._replace(expire_ms=expire_ms)
+
+
+class ReadView:
+    """Reads the applied state and, while a write transaction is open, the changes made in it. Single-threaded."""
+
+    def __init__(self, engine: Engine) -> None:
+        self.engine = engine
+        self.now_ms = engine.clock_ms
+        self.ahead_ms = 0
+        """How far `now_ms` is ahead of Unix time, to convert times in commands and replies."""
+        self.idle = IdleTimes(engine)
+        self.usage: Usage | None = None  # set while the eviction policy needs it
+        self.suspender = Suspender()
+        self._strings = HeldStrings(engine)
+        self._find_applied = engine.find
+        self._cached = engine.cache.at_hand
+        self._batch: Batch | None = None
+        self._source: Engine | Batch = engine
+
+    @property
+    def batch(self) -> Batch | None:
+        """The changes of the open write transaction; None if there is none."""
+        return self._batch
+
+    @property
+    def deadlines(self) -> ExpiryIndex:
+        """The applied keys that have an expiry, ordered by time."""
+        return self.engine.deadlines
+
+    # --- keys of any type
+
+    def _find(self, key: bytes) -> Found | None:
+        """The contents of a live key, without loading a large value; None if the key is absent."""
+        batch = self._batch
+        state = None if batch is None else batch.changes.get(key)
+        found: Found | None
+        if state is None or is_expiry(state):
+            if batch is not None and batch.cleared and batch.is_cleared(self.engine.bucket_of(key)):
+                return None
+            found = self._find_applied(key)
+            if state is not None and found is not None:
+                found = _with_expiry(found, self.expire_at_ms(key))
+            if found is None or isinstance(found, bytes):
+                return found
+        elif isinstance(state, bytes):
+            return state
+        else:
+            found = Record(STRING, NO_EXPIRY, state.value) if isinstance(state, LongRecord) else state
+        return None if not found.type or 0 < found.expire_ms <= self.now_ms else found
+
+    def lookup(self, key: bytes) -> Record | None:
+        """The record of a live key; None if it is absent."""
+        found = self._find(key)
+        if found is None or isinstance(found, Record):
+            return found
+        return Record(STRING, NO_EXPIRY, found) if isinstance(found, bytes) else self._source.get(key)
+
+    def exists(self, key: bytes) -> bool:
+        """Whether `key` is stored and has not expired."""
+        batch = self._batch
+        if batch is not None and (batch.cleared or key in batch.changes):
+            return batch.has(key) and not 0 < batch.expire_of(key) <= self.now_ms
+        return self.engine.is_live(key, self.now_ms)
+
+    def has_record(self, key: bytes) -> bool:
+        """Whether `key` has a record, expired or not."""
+        return key in self.engine if self._batch is None else self._batch.has(key)
+
+    def type_of(self, key: bytes) -> int:
+        """The type of a live key (`respkv.keyspace.values`); 0 if it is absent."""
+        if self._batch is None and isinstance(self._cached(key), bytes):
+            return STRING
+        if not self.exists(key):
+            return 0
+        state = None if self._batch is None else self._batch.changes.get(key)
+        if state is None or is_expiry(state):
+            return self.engine.type_of(key) & ~PARTED
+        return state.type & ~PARTED if isinstance(state, Record) else STRING
+
+    def fingerprint(self, key: bytes) -> bytes:
+        """A checksum of the key's contents, the same on every replica; empty if it is absent."""
+        return self._source.fingerprint(key) if self.exists(key) else b""
+
+    def expire_at_ms(self, key: bytes) -> int:
+        """When `key` expires, in milliseconds of shard time; `NO_EXPIRY` if it has no expiry or is absent."""
+        at_ms = self._expire_of(key)
+        return at_ms if at_ms > self.now_ms else NO_EXPIRY
+
+    def _expire_of(self, key: bytes) -> int:
+        return self.engine.expiry(key) if self._batch is None else self._batch.expire_of(key)
+
+    def require_certainty(self, key: bytes) -> None:
+        """Raises `InDoubt` if a read would find `key` expired, but no applied entry has reached its expiry time."""
+        if self._batch is None and self.engine.clock_ms < self.engine.expiry(key) <= self.now_ms:
+            raise InDoubt
+
+    def idle_ms(self, key: bytes) -> int:
+        """An estimate of how long a live key has been unused (`respkv.keyspace.idle`)."""
+        if self._batch is not None and (key in self._batch.changes or key not in self.engine):
+            return 0
+        used_ms = self.idle.used_ms(key)
+        if isinstance(self.usage, Recency):
+            used_ms = max(used_ms, self.usage.used_ms(key))
+        return max(0, self.now_ms - used_ms)
+
+    def frequency(self, key: bytes) -> int | None:
+        """The LFU counter of a key (`respkv.keyspace.usage`); None unless the eviction policy is LFU."""
+        return self.usage.count(key) if isinstance(self.usage, Frequency) else None
+
+    def disk_order(self, key: bytes) -> int:
+        """A sort key: reading keys in this order reads the disk sequentially."""
+        return self.engine.disk_order(key)
+
+    # --- strings
+
+    def string(self, key: bytes) -> bytes | None:
+        """The value of a string key; None if absent. Raises RespError (WRONGTYPE) for another type."""
+        found = self._find(key)
+        return found if found is None or isinstance(found, bytes) else self._load_string(key, found).value
+
+    def string_and_expiry(self, key: bytes) -> tuple[bytes | None, int]:
+        """The value of a string key and its expiry (`NO_EXPIRY` if it has none). Raises RespError (WRONGTYPE)."""
+        found = self._find(key)
+        if found is None or isinstance(found, bytes):
+            return found, NO_EXPIRY
+        return self._load_string(key, found).value, found.expire_ms
+
+    def _load_string(self, key: bytes, found: Record | Patch | Measure) -> Record:
+        """Returns the complete record of a key that `_find` has found. Raises RespError (WRONGTYPE)."""
+        if found.type != STRING:
+            raise errors.wrong_type()
+        whole = found if isinstance(found, Record) else self._source.get(key)
+        assert whole is not None
+        return whole
+
+    def strings(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """The values of string keys; None for those that are absent or hold another type. Raises RespError when those
+        that have to be loaded exceed the reply size limit."""
+        one, meter = self._string_or_none, Meter()
+        if self._batch is not None:
+            return meter.collect(map(one, keys))
+        found = zip(keys, map(self.engine.cache.at_hand, keys), strict=True)
+        return [value if isinstance(value, bytes) else meter.add(one(key)) for key, value in found]
+
+    def _string_or_none(self, key: bytes) -> bytes | None:
+        try:
+            return self.string(key)
+        except RespError:
+            return None
+
+    def string_length(self, key: bytes) -> int | None:
+        """The length of a string; None if absent. Raises RespError (WRONGTYPE)."""
+        found = self._find(key)
+        if found is None:
+            return None
+        if isinstance(found, bytes):
+            return len(found)
+        if found.type != STRING:
+            raise errors.wrong_type()
+        return length_of(found)
+
+    def string_part(self, key: bytes, start: int, end: int) -> bytes:
+        """The slice `[start:end]` of a string; empty if the key is absent. A large string stays cached for the next
+        call. Raises RespError (WRONGTYPE)."""
+        found = self._find(key)
+        if isinstance(found, bytes):
+            return found[start:end]
+        if found is None or isinstance(found, Record):
+            return (self.string(key) or b"")[start:end]
+        if found.type != STRING:
+            raise errors.wrong_type()
+        if isinstance(found, Patch):
+            assert self._batch is not None
+            return bytes(self._batch.whole(key, found)[start:end])
+        string = self._strings.take(key)
+        if string is None:
+            string = bytearray(self.string(key) or b"")
+        self._strings.hold(key, string)
+        return bytes(string[start:end])
+
+    # --- system records
+
+    def system_record(self, name: bytes) -> SystemRecord:
+        """The system record with this name; `NONE` if it was never written."""
+        record = self._source.get(system_key(name))
+        return NONE if record is None else unpack(record.value)
+
+    def system_value(self, key: bytes) -> bytes | None:
+        """The value stored under an internal key, such as that of a script; None if it is absent."""
+        record = self._source.get(key)
+        return None if record is None else record.value
+
+    def system_keys(self, prefix: bytes) -> list[bytes]:
+        """The internal keys in the bucket of system records that start with `prefix`."""
+        return [key for key in self._source.keys_in(RECORDS_BUCKET) if key.startswith(prefix)]

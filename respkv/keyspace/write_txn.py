@@ -1,0 +1,231 @@
+"""`WriteTxn`: collects the writes of the commands that make up one log entry.
+
+A *write transaction* lasts from `begin` to `end`. Commands in it may write, and they read their own writes. The applied
+state does not change until `append` applies the resulting records. One transaction spans all commands of an entry; it
+is unrelated to MULTI.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+
+from respkv.keyspace.changes import Changes
+from respkv.keyspace.collections.memory import Pages
+from respkv.keyspace.events import Observer
+from respkv.keyspace.strings import RawStrings
+from respkv.keyspace.system import (
+    RECORDS_BUCKET,
+    TIMERS_BUCKET,
+    TYPE,
+    SystemRecord,
+    buckets_of,
+    client_key,
+    pack,
+    prefix_of,
+    system_key,
+    timer_key,
+)
+from respkv.keyspace.usage import Frequency
+from respkv.keyspace.view import ReadView
+from respkv.storage.batch import CLEAR_FIELD, EXPIRED, Batch, Columns, Patch
+from respkv.storage.engine import Engine
+from respkv.storage.record import Record
+
+
+class WriteTxn(ReadView):
+    """Adds write transactions, and writes that do not depend on a key's type, to `ReadView`."""
+
+    def __init__(self, engine: Engine) -> None:
+        super().__init__(engine)
+        self.observer: Observer | None = None
+        self.pages = Pages(engine, check=self.suspender.check)
+        self.awaited: Mapping[bytes, object] = {}
+        """The keys on which clients are blocked. When one of them is written, it is added to `ready`."""
+        self.ready: dict[bytes, None] = {}
+        self._raws = RawStrings(engine)
+        self._changes: Changes | None = None
+
+    # --- life cycle
+
+    def begin(self) -> None:
+        """Opens a write transaction."""
+        if self._changes is not None:
+            raise RuntimeError("a write transaction is already open")
+        self.pages.begin()
+        self._changes = Changes(Batch(self.engine))
+        self._batch = self._source = self._changes.batch
+
+    def end(self) -> Changes:
+        """Closes the write transaction and returns its changes. Reads see the applied state again.
+
+        Encoding large collections may suspend execution. If this method raises, the caller must call `forget_run`.
+        """
+        changes = self._begin_write()
+        self.pages.finish(changes.batch)
+        self._leave_transaction()
+        return changes
+
+    def forget_run(self) -> None:
+        """Discards the in-memory changes of the open or the last write transaction. Call this if the transaction gets
+        no entry, or if its entry will be applied from the log like another leader's. Never suspends."""
+        self._leave_transaction()
+        self.pages.forget()
+
+    def _leave_transaction(self) -> None:
+        self._changes, self._batch, self._source = None, None, self.engine
+
+    def append(self, index: int, term: int, now_ms: int, columns: Columns, changes: Changes | None = None) -> None:
+        """Applies the records of entry `index`. `changes` is the result of `end` if the entry was executed here."""
+        self.engine.append(index, term, now_ms, columns, {} if changes is None else changes.batch.changes)
+        self.applied(columns, changes)
+
+    def applied(self, columns: Columns, changes: Changes | None) -> None:
+        """Updates in-memory state after the engine has applied `columns`. `changes` is the result of `end` if the entry
+        was executed here."""
+        fields = columns.fields
+        if fields and fields[0] == CLEAR_FIELD:
+            self.idle.clear()
+            self.pages.clear()
+        self.idle.forget(columns.keys)
+        if changes is None:
+            self.pages.forget()
+            return
+        self.pages.settle()
+        for key in changes.patched:
+            state = changes.batch.changes.get(key)
+            if isinstance(state, Patch) and state.value is not None:
+                self._strings.hold(key, state.value)
+        if changes.raws:
+            self._raws.note(changes.raws)
+        for call in changes.after:
+            call()
+
+    def when_applied(self, call: Callable[[], None]) -> None:
+        """Calls `call` once the open write transaction is applied, or immediately if none is open."""
+        if self._changes is None:
+            call()
+        else:
+            self._changes.after.append(call)
+
+    # --- the open transaction
+
+    @property
+    def written(self) -> Batch:
+        """The changes of the open write transaction. Raises RuntimeError if there is none."""
+        return self._begin_write().batch
+
+    @property
+    def stamps(self) -> dict[bytes, tuple[int, float]]:
+        """The `Changes.stamps` of the open write transaction."""
+        return self._begin_write().stamps
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the open write transaction has reached the size limit of an entry."""
+        return self._changes is not None and self._changes.are_full
+
+    def has_written(self, key: bytes) -> bool:
+        """Whether the open write transaction has written `key`. Removing an expired key does not count."""
+        batch = self._batch
+        if batch is None:
+            return False
+        return batch.forgot or batch.changes.get(key, EXPIRED) is not EXPIRED
+
+    def _begin_write(self, key: bytes | None = None, *, keeps_value: bool = False) -> Changes:
+        """Returns the open transaction's changes, after doing the bookkeeping for a write to `key` if one is given."""
+        changes = self._changes
+        if changes is None:
+            raise RuntimeError("a write outside a write transaction")
+        if key is not None:
+            if key in self.awaited:
+                self.ready[key] = None
+            if changes.raws and not keeps_value:
+                changes.raws.discard(key)
+            if changes.stamps:
+                changes.stamps.pop(key, None)
+        return changes
+
+    def _mark_ready(self, keys: Iterable[bytes]) -> None:
+        """Adds those of `keys` on which clients are blocked to `ready`."""
+        if self.awaited:
+            self.ready.update(dict.fromkeys(self.awaited.keys() & keys))
+
+    def notify(self, kind: int, event: bytes, key: bytes) -> None:
+        """Reports a keyspace event of class `kind` to the observer (`respkv.keyspace.events`)."""
+        if self.observer is not None:
+            self.observer.event(kind, event, key)
+
+    # --- writing
+
+    def set_record(self, key: bytes, record: Record) -> None:
+        """Sets `key` to the type, value and expiry of `record`, which must not have expired."""
+        if self.observer is not None:
+            self.observer.writing(self, key, puts=True)
+        self._begin_write(key).batch.put(key, record.value, record.type, record.expire_ms)
+
+    def set_idle(self, key: bytes, idle_ms: int) -> None:
+        """Sets the idle time of a live key on this replica only."""
+        self.when_applied(partial(self.idle.note, key, self.now_ms - idle_ms, self.now_ms))
+
+    def set_frequency(self, key: bytes, count: int) -> None:
+        """Sets the LFU counter of a live key on this replica only, if the eviction policy is LFU."""
+        usage = self.usage
+        if isinstance(usage, Frequency):
+            self.when_applied(lambda: usage.set_count(key, count))
+
+    def set_system_record(self, name: bytes, record: SystemRecord) -> None:
+        self._begin_write().batch.put(system_key(name), pack(record), TYPE)
+
+    def delete(self, key: bytes) -> bool:
+        """Removes `key`. Returns whether it was live."""
+        batch = self._begin_write(key).batch
+        if not batch.has(key):
+            return False
+        if self.observer is not None:
+            self.observer.writing(self, key, puts=False)
+        was_live = not 0 < batch.expire_of(key) <= self.now_ms
+        batch.remove(key, expired=not was_live)
+        self.pages.drop(key)
+        self._cancel_timer(key)
+        return was_live
+
+    def remove_expired(self, key: bytes) -> bool:
+        """Removes `key` if its expiry has passed. Returns whether it did."""
+        batch = self._begin_write().batch
+        if not 0 < batch.expire_of(key) <= self.now_ms:
+            return False
+        if self.observer is not None:
+            self.observer.writing(self, key, puts=False)
+        self._begin_write(key).batch.remove(key, expired=True)
+        self.pages.drop(key)
+        self._cancel_timer(key)
+        return True
+
+    def _cancel_timer(self, key: bytes) -> None:
+        """Deletes the field-expiry timer of `key`, if it has one (`respkv.keyspace.collections.timers`)."""
+        if self.engine.bucket_size(TIMERS_BUCKET):
+            self.written.delete(timer_key(key), TIMERS_BUCKET)
+
+    def flush(self, number: int = 0) -> None:
+        """Removes all keys of one database."""
+        batch = self._begin_write().batch
+        if batch.key_count() == batch.key_count(buckets_of(number)):
+            self.flush_all()
+            return
+        if self.observer is not None:
+            self.observer.flushing()
+        self.ready.update(dict.fromkeys(key for key in self.awaited if client_key(key)[0] == number))
+        batch.clear(prefix_of(number) or b"0")
+
+    def flush_all(self) -> None:
+        """Removes all keys of all databases. System records are kept."""
+        if self.observer is not None:
+            self.observer.flushing()
+        self.ready.update(dict.fromkeys(self.awaited))
+        batch = self._begin_write().batch
+        kept = [(key, batch.get(key)) for key in batch.keys_in(RECORDS_BUCKET)]
+        batch.clear()
+        for key, record in kept:
+            assert record is not None
+            batch.put(key, record.value, record.type)

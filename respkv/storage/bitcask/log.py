@@ -1,0 +1,47 @@
+"""The view of a `Bitcask` that its syncs, snapshots, merges and maintenance work with."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Protocol
+
+from respkv.fileio.disk import Disk
+from respkv.storage.bitcask.datafile import DataFile
+from respkv.storage.engine import PendingSync
+
+
+class Log(Protocol):
+    """The data files and the keydir of an open `Bitcask`, which documents each member."""
+
+    path: Path
+    disk: Disk
+    files: list[DataFile]
+    numbered: list[DataFile | None]
+    buckets: list[dict[bytes, int]]
+    bucket_of: Callable[[bytes], int]
+    applied: int
+    applied_term: int
+    clock_ms: int
+    synced: int
+    failed: bool
+    is_appending: bool
+    is_busy: bool
+    segment_bytes: int
+    written_bytes: int
+
+    @property
+    def merge_dead_ratio(self) -> float: ...
+    @property
+    def file_bytes(self) -> int: ...
+    @property
+    def spare_bytes(self) -> float: ...
+    def require_room(self, size_bytes: int) -> None: ...
+    def sync_point(self) -> PendingSync: ...
+    def synced_to(self, point: PendingSync) -> None: ...
+    def take_number(self) -> int: ...
+    def end_file(self) -> None: ...
+    def replace_files(self, merged: list[DataFile], into: DataFile) -> None: ...
+    def relocate(self, key: bytes, old: int, new: int) -> None: ...
+    def let_go(self, file: DataFile) -> None: ...
+    def discard(self) -> bool: ...

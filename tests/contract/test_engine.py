@@ -1,0 +1,396 @@
+"""The contract of `respkv.storage.engine.Engine`. Every test runs on every engine in `ENGINES`.
+
+The tests see an engine through a proxy that has only the members of the protocol.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from respkv.fileio.disk import Disk
+from respkv.storage.batch import Batch
+from respkv.storage.delta import flagged
+from respkv.storage.engine import LONG_BYTES, Engine, Measure
+from respkv.storage.errors import Damaged, Failed, Locked
+from respkv.storage.opening import install_snapshot, open_engine
+from respkv.storage.record import STRING, Record
+
+ENGINES: dict[str, Callable[..., Engine]] = {"bitcask": open_engine}
+
+HASH = 5
+FIRST, SECOND, HIDDEN = range(4), range(4, 8), range(8, 9)
+LARGE = bytes(range(256)) * 32
+
+
+def bucket_of(key: bytes) -> int:
+    """A key starts with the number of its bucket."""
+    return int(key[:1] or 0)
+
+
+class ProtocolOnly:
+    """Forwards the members of `Engine` to an engine, and no others."""
+
+    def __init__(self, engine: Engine) -> None:
+        self.__dict__["_engine"] = engine
+
+    def __getattr__(self, name: str) -> Any:
+        assert name in Engine.__annotations__ or name in vars(Engine), f"{name} is not part of the protocol"
+        return getattr(self._engine, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        getattr(self, name)
+        setattr(self._engine, name, value)
+
+    def __len__(self) -> int:
+        return len(self._engine)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._engine)
+
+    def __contains__(self, key: bytes) -> bool:
+        return key in self._engine
+
+
+Open = Callable[..., Engine]
+
+
+@pytest.fixture(params=ENGINES)
+def open_at(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Open]:
+    """Opens the directory with the given name. All engines are closed after the test."""
+    opened: list[Engine] = []
+
+    def open_at(name: str = "data") -> Any:
+        layout = {"buckets": 9, "bucket_of": bucket_of, "hidden": HIDDEN, "groups": [FIRST, SECOND]}
+        opened.append(ENGINES[request.param](tmp_path / name, **layout, segment_bytes=1 << 15, cache_bytes=1 << 16))
+        return ProtocolOnly(opened[-1])
+
+    yield open_at
+    for engine in opened:
+        engine.close()
+
+
+@pytest.fixture
+def engine(open_at: Open) -> Engine:
+    return open_at()
+
+
+@contextmanager
+def entry(engine: Engine, clock_ms: int = 0) -> Iterator[Batch]:
+    """Applies the batch as the next entry."""
+    batch = Batch(engine)
+    yield batch
+    engine.append(engine.applied + 1, 1, clock_ms or engine.clock_ms, batch.columns(), batch.changes)
+
+
+def put(engine: Engine, *keys: bytes, value: bytes = b"value", expire_ms: int = 0, clock_ms: int = 0) -> None:
+    with entry(engine, clock_ms) as batch:
+        for key in keys:
+            batch.put(key, value, expire_ms=expire_ms)
+
+
+def run(jobs: Iterator[Callable[[], None] | None]) -> None:
+    for job in filter(None, jobs):
+        job()
+
+
+def contents(engine: Engine) -> dict[bytes, tuple[Record | None, bytes]]:
+    return {key: (engine.get(key), engine.fingerprint(key)) for key in engine}
+
+
+def put_every_kind(engine: Engine) -> None:
+    """Writes plain, expiring, large, patched and deleted strings, and a hash with a delta."""
+    put(engine, b"0plain", b"1deleted")
+    put(engine, b"4expiring", expire_ms=500)
+    put(engine, b"2large", b"3patched", value=LARGE)
+    with entry(engine) as batch:
+        batch.put(b"5hash", b"base", HASH)
+    with entry(engine, clock_ms=77) as batch:
+        batch.delete(b"1deleted")
+        batch.patch(b"3patched").write(1, b"new")
+        batch.put_record(b"5hash", Record(HASH, flagged(900), b"delta"))
+
+
+# --- reading
+
+
+def test_an_absent_key_is_absent_for_every_query(engine: Engine) -> None:
+    put(engine, b"0key", expire_ms=5)
+    with entry(engine) as batch:
+        batch.delete(b"0key")
+    for key in (b"0key", b"0never"):
+        assert not any((key in engine, engine.has(key, 0), engine.is_live(key, 0), engine.is_short(key)))
+        assert {engine.get(key), engine.get_plain(0, key), engine.find(key), engine.base(key, 0)} == {None}
+        assert {engine.stamp(key), engine.value_stamp(key), engine.base_stamp(key), engine.measure(key, 0)} == {None}
+        assert (engine.expiry(key), engine.type_of(key), engine.stored_bytes(key)) == (0, 0, 0)
+        assert (engine.versions(key, 0), engine.fingerprint(key)) == ([], b"")
+
+
+def test_each_kind_of_value_is_read_back(engine: Engine) -> None:
+    put_every_kind(engine)
+    assert engine.get(b"0plain") == Record(STRING, 0, b"value")
+    assert engine.get_plain(0, b"0plain") == b"value"
+    assert engine.find(b"4expiring") == Record(STRING, 500, b"value")
+    assert engine.get_plain(4, b"4expiring") is engine.get_plain(5, b"5hash") is engine.get_plain(2, b"2large") is False
+    assert engine.find(b"2large") == engine.measure(b"2large", 2) == Measure(STRING, 0, len(LARGE))
+    assert engine.get(b"3patched") == Record(STRING, 0, LARGE[:1] + b"new" + LARGE[4:])
+    assert engine.sizes_of_deltas(b"3patched") == list(map(len, engine.deltas_of(b"3patched"))) != []
+    assert (engine.type_of(b"5hash"), engine.expiry(b"5hash")) == (HASH, 900)
+    assert engine.base(b"5hash", 5) == Record(HASH, 0, b"base")
+    assert [record.value for record in engine.versions(b"5hash", 5)] == [b"base", b"delta"]
+    assert (engine.is_short(b"0plain"), engine.is_short(b"2large")) == (True, False)
+
+
+def test_the_cache_never_returns_an_old_value(engine: Engine) -> None:
+    for value in (b"one", b"two"):
+        put(engine, b"0key", value=value)
+        assert engine.cache.at_hand(b"0key") in (None, value)
+        assert engine.find(b"0key") == value
+    with entry(engine) as batch:
+        batch.clear(b"0")
+    assert engine.cache.at_hand(b"0key") is None
+
+
+def test_a_streaming_read_is_isolated_from_later_writes(engine: Engine) -> None:
+    put(engine, b"0key", value=LARGE)
+    assert engine.read_long(b"0key", 0, len(LARGE) + 1) is None
+    stream = engine.read_long(b"0key", 0, LONG_BYTES)
+    assert stream is not None
+    for _ in range(20):
+        put(engine, b"0key", value=LARGE[::-1])
+    run(engine.maintain())
+    assert (stream.value_bytes, b"".join(stream)) == (len(LARGE), LARGE)
+
+
+def test_a_fingerprint_depends_on_the_contents_and_not_on_the_history(engine: Engine, open_at: Open) -> None:
+    other = open_at("other")
+    put(engine, b"0key", value=LARGE)
+    put(other, b"0key", value=b"x" + LARGE[1:])
+    assert engine.fingerprint(b"0key") != other.fingerprint(b"0key")
+    with entry(engine) as batch:
+        batch.patch(b"0key").write(0, b"x")
+    assert engine.fingerprint(b"0key") == other.fingerprint(b"0key")
+
+
+# --- stamps and write times
+
+
+def test_each_stamp_changes_with_the_writes_that_it_tracks(engine: Engine) -> None:
+    def changed_by(write: Callable[[Batch], object]) -> list[bool]:
+        stamps = (engine.stamp, engine.value_stamp, engine.base_stamp)
+        before = [stamp(b"0key") for stamp in stamps]
+        with entry(engine) as batch:
+            write(batch)
+        return [stamp(b"0key") != old for stamp, old in zip(stamps, before, strict=True)]
+
+    put(engine, b"0key", value=LARGE)
+    assert changed_by(lambda batch: batch.put(b"0other", b"")) == [False, False, False]
+    assert changed_by(lambda batch: batch.expire(b"0key", 99)) == [True, False, False]
+    assert changed_by(lambda batch: batch.patch(b"0key").write(0, b"x")) == [True, True, False]
+    assert changed_by(lambda batch: batch.put(b"0key", LARGE)) == [True, True, True]
+
+
+def test_appended_stamps_identify_the_last_entry(engine: Engine) -> None:
+    put(engine, b"0before")
+    put(engine, b"0first", b"1last")
+    stamps = engine.appended_stamps()
+    put(engine, b"0after")
+    assert {key for key in engine if engine.value_stamp(key) in stamps} == {b"0first", b"1last"}
+
+
+def test_write_times_are_exact_when_marked_and_never_too_early(engine: Engine, open_at: Open) -> None:
+    keys, times_ms = [b"0a", b"1b", b"2c"], [1000, 2000, 3000]
+    for key, clock_ms in zip(keys, times_ms, strict=True):
+        put(engine, key, clock_ms=clock_ms)
+        engine.mark_time()
+    assert engine.written_ms(keys) == times_ms
+    engine.close()
+    assert all(found >= true for found, true in zip(open_at().written_ms(keys), times_ms, strict=True))
+
+
+# --- counting, listing and sampling
+
+
+def test_counts_and_listings_agree_and_omit_hidden_keys(engine: Engine) -> None:
+    put(engine, b"0a", b"0b", b"3c", b"5d", b"8hidden")
+    assert (len(engine), engine.key_count(), sorted(engine)) == (4, 4, [b"0a", b"0b", b"3c", b"5d"])
+    assert [engine.key_count(buckets) for buckets in (FIRST, SECOND, HIDDEN)] == [3, 1, 1]
+    assert [engine.bucket_size(bucket) for bucket in range(engine.bucket_count)] == [2, 0, 0, 1, 0, 1, 0, 0, 1]
+    assert [(bucket, sorted(keys)) for bucket, keys in engine.scan(FIRST)] == [(0, [b"0a", b"0b"]), (3, [b"3c"])]
+    assert engine.keys_in(8) == [b"8hidden"]
+
+
+def test_positions_cover_every_key_once_and_follow_writes(engine: Engine) -> None:
+    put(engine, b"0a", b"3b", b"3c", b"6d")
+    assert sorted(engine.key_at(FIRST, position) for position in range(3)) == [b"0a", b"3b", b"3c"]
+    assert engine.key_at(SECOND, 0) == b"6d"
+    put(engine, b"4e")
+    assert sorted(engine.key_at(SECOND, position) for position in range(2)) == [b"4e", b"6d"]
+
+
+def test_samples_reach_every_key_of_their_buckets_and_no_other(engine: Engine) -> None:
+    keys, rng = [b"%d:%d" % (bucket, number) for bucket in FIRST for number in range(3)], random.Random(1)
+    put(engine, *keys, b"8hidden")
+    assert {key for _ in range(50) for key in engine.sample(FIRST, 4, rng)} == set(keys)
+    assert engine.sample(SECOND, 4, rng) == []
+
+
+def test_iteration_yields_a_stable_key_once_despite_writes(engine: Engine) -> None:
+    keys = [b"%d:key" % bucket for bucket in range(8)]
+    put(engine, *keys)
+    seen = []
+    for key in engine:
+        seen.append(key)
+        put(engine, key, b"0new%d" % len(seen))
+    assert sorted(key for key in seen if key in keys) == keys
+
+
+# --- expiries
+
+
+def test_expired_keys_stay_stored_and_are_due_until_deleted(engine: Engine) -> None:
+    put(engine, b"0early", b"8timer", expire_ms=1000)
+    put(engine, b"0late", expire_ms=9000)
+    put(engine, b"0plain")
+    assert (engine.is_live(b"0early", 999), engine.is_live(b"0early", 1000), b"0early" in engine) == (True, False, True)
+    assert engine.deadlines.due(999, 9) == []
+    assert len(engine.deadlines.due(1000, 1)) == 1
+    assert sorted(engine.deadlines.due(1000, 9)) == [b"0early", b"8timer"]
+    assert (engine.expiring_count, sorted(engine.expiring())) == (3, [b"0early", b"0late", b"8timer"])
+    assert list(engine.expiring([b"0plain", b"0late", b"0absent"])) == [b"0late"]
+    assert (engine.any_expiring([b"0plain"]), engine.any_expiring([b"0plain", b"0late"])) == (False, True)
+    with entry(engine) as batch:
+        batch.delete(b"0early")
+        batch.expire(b"8timer", 0)
+        batch.expire(b"0plain", 2000)
+    assert list(engine.deadlines.due_keys(2000)) == [b"0plain"]
+    assert set(engine.deadlines.sample(20, random.Random(1))) == {b"0late"}
+
+
+@pytest.mark.parametrize(("group", "left"), [(b"", []), (b"0", [b"4second", b"8hidden"])])
+def test_a_clear_removes_keys_and_expiries_but_not_later_writes(
+    engine: Engine, group: bytes, left: list[bytes]
+) -> None:
+    put(engine, b"0first", b"4second", b"8hidden", expire_ms=10)
+    with entry(engine) as batch:
+        batch.clear(group)
+        batch.put(b"1after", b"", expire_ms=20)
+    assert sorted(key for _, keys in engine.scan(range(9)) for key in keys) == [b"1after", *left]
+    assert sorted(engine.deadlines.due_keys(20)) == sorted(engine.expiring()) == [b"1after", *left]
+
+
+# --- writing and durability
+
+
+def test_indexes_only_increase(engine: Engine) -> None:
+    engine.append(5, 2, 30, Batch(engine).columns())
+    with pytest.raises(ValueError, match="index"):
+        engine.append(5, 2, 31, Batch(engine).columns())
+    assert (engine.applied, engine.applied_term, engine.clock_ms) == (5, 2, 30)
+
+
+def test_a_sliced_append_becomes_visible_only_at_its_end(engine: Engine) -> None:
+    batch = Batch(engine)
+    batch.put_long(0, b"0large", [memoryview(LARGE)] * 3)
+    batch.put(b"1expiring", b"", expire_ms=7)
+    for job in engine.append_in_slices(1, 1, 0, *batch.in_parts()):
+        job()
+        assert (len(engine), engine.applied) == (0, 0)
+    assert (engine.get(b"0large"), engine.deadlines.due(7, 9)) == (Record(STRING, 0, LARGE * 3), [b"1expiring"])
+
+
+def test_a_sync_covers_the_entries_before_its_sync_point(engine: Engine) -> None:
+    put(engine, b"0a")
+    point = engine.sync_point()
+    put(engine, b"0b")
+    point.run()
+    engine.synced_to(point)
+    assert (engine.synced, engine.applied) == (1, 2)
+
+
+def test_reopening_restores_the_state(engine: Engine, open_at: Open) -> None:
+    put_every_kind(engine)
+    expected = contents(engine), engine.applied, 77, [b"4expiring"]
+    with pytest.raises(Locked):
+        open_at()
+    engine.close()
+    assert engine.closed
+    engine = open_at()
+    assert (contents(engine), engine.applied, engine.clock_ms, engine.deadlines.due(500, 9)) == expected
+
+
+def test_a_failed_engine_refuses_writes_and_serves_reads(engine: Engine) -> None:
+    put(engine, b"0key")
+    engine.fail()
+    with pytest.raises(Failed):
+        put(engine, b"0other")
+    assert engine.find(b"0key") == b"value"
+
+
+def test_a_snapshot_is_isolated_and_replaces_the_target(engine: Engine, open_at: Open, tmp_path: Path) -> None:
+    put_every_kind(engine)
+    expected, incoming = (contents(engine), engine.applied), tmp_path / "incoming"
+    incoming.mkdir()
+    with engine.snapshot() as snapshot:
+        for _ in range(20):
+            put(engine, b"2large", value=LARGE[::-1])
+        run(engine.maintain())
+        for file in snapshot.files:
+            (incoming / file.name).write_bytes(os.pread(file.fd, file.length, 0))
+    target = open_at("target")
+    put(target, b"7replaced")
+    target.close()
+    install_snapshot(target.path, incoming, Disk())
+    target = open_at("target")
+    assert (contents(target), target.applied) == expected
+
+
+# --- maintenance and statistics
+
+
+def test_reclaiming_frees_disk_space_and_keeps_the_contents(engine: Engine) -> None:
+    put_every_kind(engine)
+    for _ in range(40):
+        put(engine, b"6overwritten", value=LARGE)
+    expected, before_bytes = contents(engine), engine.file_bytes
+    assert engine.written_bytes > 40 * len(LARGE)
+    engine.reclaim(wholly=True)
+    assert engine.reclaiming
+    run(engine.maintain())
+    assert (contents(engine), engine.reclaiming) == (expected, False)
+    assert 0 < engine.live_bytes <= engine.file_bytes < before_bytes / 2
+    assert engine.file_count > 0
+
+
+def test_memory_statistics_grow_with_keys_and_expiries(engine: Engine) -> None:
+    first, second, expiries = engine.index_bytes(FIRST), engine.index_bytes(SECOND), engine.expiry_index_bytes
+    put(engine, *[b"0:%d" % number for number in range(100)], expire_ms=5)
+    assert engine.index_bytes() > engine.index_bytes(FIRST) > first
+    assert engine.index_bytes(SECOND) == second
+    assert engine.expiry_index_bytes > expiries
+    assert engine.key_index_bytes(b"0:1") > 0
+
+
+def test_corruption_is_reported_and_never_returned(engine: Engine) -> None:
+    put(engine, b"0key", value=LARGE)
+    point = engine.sync_point()
+    point.run()
+    engine.synced_to(point)
+    run(engine.verify())
+    for path in filter(Path.is_file, engine.path.rglob("*")):
+        if (offset := path.read_bytes().find(LARGE)) >= 0:
+            with path.open("r+b") as file:
+                os.pwrite(file.fileno(), b"corrupt", offset)
+    reported: list[Damaged] = []
+    engine.on_damage = reported.append
+    with pytest.raises(Damaged):
+        engine.get(b"0key")
+    with pytest.raises(Damaged):
+        run(engine.verify())
+    assert len(reported) == 2
