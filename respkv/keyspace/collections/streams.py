@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple
 
 from respkv.keyspace.collections.pages import Page, encode
@@ -260,14 +260,16 @@ class StreamValue(Collection):
 
     def delete_group(self, group: Group) -> None:
         self._remove(_GROUPS, GROUP + group.name)
-        for kind in (CONSUMER, PENDING):
-            start = kind + _number(group)
-            self._remove_range(_GROUPS, start, start + b"\xff" * 17, 1 << 62)
+        last_name = max((consumer.name for consumer in self.consumers(group)), default=b"")
+        for kind, last in ((CONSUMER, last_name), (PENDING, ID_MAX)):
+            prefix = kind + _number(group)
+            self._remove_range(_GROUPS, prefix, prefix + last, 1 << 62)
 
     def consumers(self, group: Group) -> Iterator[Consumer]:
         """By name."""
-        start = CONSUMER + _number(group)
-        return (Consumer(key[5:], *row) for key, row in self._rows(_GROUPS, start, start + b"\xff" * 17))
+        prefix = CONSUMER + _number(group)  # a name has no length limit, so no key is an upper bound
+        rows = takewhile(lambda item: item[0].startswith(prefix), self._rows(_GROUPS, prefix))
+        return (Consumer(key[5:], *row) for key, row in rows)
 
     def consumer(self, group: Group, name: bytes) -> Consumer | None:
         row = self._get(_GROUPS, CONSUMER + _number(group) + name)
