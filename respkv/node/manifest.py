@@ -26,7 +26,7 @@ from respkv.raft import identity, journal, segment
 from respkv.raft.log import ShardLog, Standing
 from respkv.shard.replica import shard_count
 from respkv.shard.replica.repair import StartError
-from respkv.storage import formats
+from respkv.storage import formats, opening
 from respkv.storage.errors import NewerFormat
 
 log = structlog.get_logger()
@@ -105,7 +105,7 @@ def refuse_newer_formats(directory: Path) -> None:
         )
     for shard in sorted(directory.glob("shard-*/")):
         if not shard.suffix:  # neither quarantined nor an unfinished snapshot
-            formats.refuse_newer(shard)
+            opening.refuse_newer(shard)
 
 
 def location_of(directory: Path) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from respkv.fileio.disk import Disk
+from respkv.storage.bitcask import formats
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.engine import Engine
 
@@ -42,6 +43,11 @@ def open_engine(
     )
     engine.index_expiries()  # now, so that no command has to wait for it
     return engine
+
+
+def refuse_newer(path: Path) -> None:
+    """Raises `NewerFormat` if a newer version of respkv wrote the data in the directory `path`. Changes nothing."""
+    formats.refuse_newer(path)
 
 
 def install_snapshot(path: Path, incoming: Path, disk: Disk) -> None:

@@ -16,8 +16,7 @@ from respkv.raft.snapshot import INCOMING
 from respkv.shard.replica.repair import StartError, put_aside
 from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged
-from respkv.storage.formats import refuse_newer
-from respkv.storage.opening import install_snapshot, open_engine
+from respkv.storage.opening import install_snapshot, open_engine, refuse_newer
 
 log = structlog.get_logger()
 

@@ -19,13 +19,13 @@ from respkv.storage import record
 from respkv.storage.bitcask import hint
 from respkv.storage.bitcask.chain import CHAIN_MIN
 from respkv.storage.bitcask.datafile import DATA_SUFFIX, HINT_SUFFIX, DataFile, Name, list_directory
+from respkv.storage.bitcask.formats import refuse_newer
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FileHead, frames
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, Keydir, offset_of
 from respkv.storage.bitcask.reading import Reader
 from respkv.storage.bitcask.recovery import Recovery
 from respkv.storage.columns import read_all
 from respkv.storage.errors import Damaged, Locked, UnknownGroup
-from respkv.storage.formats import refuse_newer
 
 
 def check(

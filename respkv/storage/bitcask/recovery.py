@@ -29,6 +29,7 @@ from respkv.fileio.reader import Contents
 from respkv.storage import record
 from respkv.storage.bitcask import hint
 from respkv.storage.bitcask.datafile import DATA_SUFFIX, HINT_SUFFIX, DataFile, Name, list_directory
+from respkv.storage.bitcask.formats import refuse_newer
 from respkv.storage.bitcask.frame import (
     FILE_HEAD_BYTES,
     FRAME_HEAD_BYTES,
@@ -41,7 +42,6 @@ from respkv.storage.bitcask.frame import (
 from respkv.storage.bitcask.keydir import Keydir
 from respkv.storage.columns import read_all
 from respkv.storage.errors import Damaged
-from respkv.storage.formats import refuse_newer
 from respkv.system import platform
 
 log = structlog.get_logger(__name__)
