@@ -18,7 +18,7 @@ import redis
 import respkv
 from respkv.admin.client import Address
 from respkv.admin.overview import sample_cluster
-from respkv.cli.top import _called
+from respkv.cli.top import _command_deltas
 from tests.support.cluster import ROOT, TestCluster, free_ports
 
 HOSTILE = "<img src=x onerror=\"document.title='run'\">"
@@ -129,10 +129,10 @@ def test_a_node_that_comes_back_has_not_run_all_its_commands_just_now() -> None:
         node = {"node": "n1", "error": "", "uptime": at, "by_command": calls} | changes
         return {"time": at, "nodes": [node]}
 
-    assert _called(seen(2), seen(1))["get"]["calls"] == 1
-    assert _called(seen(2), seen(1, error="no answer"))["get"]["calls"] == 0
-    assert _called(seen(1), seen(100))["get"]["calls"] == 0
-    assert _called(seen(2, error="no answer"), seen(1)) == {}
+    assert _command_deltas(seen(2), seen(1))["get"]["calls"] == 1
+    assert _command_deltas(seen(2), seen(1, error="no answer"))["get"]["calls"] == 0
+    assert _command_deltas(seen(1), seen(100))["get"]["calls"] == 0
+    assert _command_deltas(seen(2, error="no answer"), seen(1)) == {}
 
 
 def test_all_nodes_of_a_cluster_are_shown_with_the_port_of_the_same_view(cluster: TestCluster) -> None:
