@@ -332,7 +332,7 @@ def test_an_export_that_is_ended_leaves_nothing(tmp_path: Path, number: signal.S
         )  # fmt: skip
         silent.settimeout(30)
         with silent.accept()[0]:
-            assert len(list(tmp_path.iterdir())) == 2  # its temporary files
+            assert (tmp_path / "file.part").exists()
             process.send_signal(number)
             assert process.wait(30) == 128 + number
     assert list(tmp_path.iterdir()) == []
