@@ -2,18 +2,18 @@
 
 The handle creates these components and connects them. None of them calls the handle except through a callback.
 
-| component    | responsibility                                                    |
-| ------------ | ----------------------------------------------------------------- |
-| `Batcher`    | collects this node's writes into a batch                          |
-| `Outcomes`   | tracks each batch until it is applied or fails                    |
-| `Leadership` | knows which node leads, and whether this one holds the lease      |
-| `Leading`    | on the leader: executes batches and proposes their records        |
-| `Forwarding` | on other nodes: sends batches and reads to the leader             |
-| `Requests`   | on the leader: accepts what other nodes forward                   |
-| `Applying`   | applies committed entries                                         |
-| `Reads`      | holds the reads that cannot be answered immediately               |
-| `Blocked`    | holds this node's clients that wait in BLPOP and similar commands |
-| `LocalState` | selects the state machine that serves reads                       |
+| component       | responsibility                                                    |
+| --------------- | ----------------------------------------------------------------- |
+| `Batcher`       | collects this node's writes into a batch                          |
+| `Outcomes`      | tracks each batch until it is applied or fails                    |
+| `Leadership`    | knows which node leads, and whether this one holds the lease      |
+| `Leading`       | on the leader: executes batches and proposes their records        |
+| `ForwardClient` | on other nodes: sends batches and reads to the leader             |
+| `ForwardServer` | on the leader: accepts what other nodes forward                   |
+| `Applying`      | applies committed entries                                         |
+| `Reads`         | holds the reads that cannot be answered immediately               |
+| `Blocked`       | holds this node's clients that wait in BLPOP and similar commands |
+| `LocalState`    | selects the state machine that serves reads                       |
 
 The batches of one node enter the log in the order in which they were created.
 """
@@ -32,8 +32,8 @@ from respkv.shard.pipeline.admission import Refusal, Resource, strictest
 from respkv.shard.pipeline.applier import Applying
 from respkv.shard.pipeline.batcher import Batcher, Caller
 from respkv.shard.pipeline.blocked import Blocked
-from respkv.shard.pipeline.forward_client import Forwarding
-from respkv.shard.pipeline.forward_server import Requests, Responder
+from respkv.shard.pipeline.forward_client import ForwardClient
+from respkv.shard.pipeline.forward_server import ForwardServer, Responder
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX, Outcomes
 from respkv.shard.pipeline.leader import Leading
@@ -55,8 +55,8 @@ from respkv.shard.protocol.operations import EXPIRE_OP
 from respkv.shard.state.local import LocalState
 from respkv.shard.state.machine import Machine
 
-EXPIRED_MIN = 256  # keys that one command removes,
-EXPIRED_MAX = 4096  # if there are always more
+EXPIRED_MIN = 256  # keys per active expiry operation; the limit doubles while a backlog remains,
+EXPIRED_MAX = 4096  # up to this maximum
 
 
 def _raise(error: BaseException) -> None:
@@ -78,14 +78,18 @@ class _Expiry(Caller):
             self._removed = value
 
     def fail(self, ok: bytes, error: RespError) -> None:
-        """They are still due, and will be proposed again."""
+        """Ignores the failure: the keys are still expired, and a later cycle proposes them again."""
 
     def done(self) -> None:
         self._on_end(self._removed)
 
 
 class Proposer:
-    """`group` and `machine` are None on a node without a replica of the shard."""
+    """Routes a node's reads and writes for one shard, and delivers their replies.
+
+    `group` and `machine` are None on a node without a replica of the shard. `wake` schedules a call of `pump`.
+    `offload` runs a job on another thread, and `fatal` stops the node if such a job fails.
+    """
 
     def __init__(
         self,
@@ -117,8 +121,10 @@ class Proposer:
         self.blocked = Blocked(shard.id, node, batcher, state, send=send)
         self.applying = Applying(node, state, outcomes, self.blocked, wake=wake, offload=offload, fatal=fatal)
         self.reads = reads = Reads(batcher, outcomes, leadership, state, hooks, send=send, wake=wake)
-        self.forwarding = Forwarding(shard.id, batcher, outcomes, reads, leadership, send=send)
-        self.requests = Requests(batcher, outcomes, reads, state, Responder(leadership, hooks, send), self.refusals)
+        self.forwarding = ForwardClient(shard.id, batcher, outcomes, reads, leadership, send=send)
+        self.requests = ForwardServer(
+            batcher, outcomes, reads, state, Responder(leadership, hooks, send), self.refusals
+        )
         self.leading = (
             None
             if group is None
@@ -148,7 +154,7 @@ class Proposer:
         self._node = node
         self._preferred = shard.replicas[0]
         self.expired = 0
-        self.expiry_cut = 0  # how often more keys had expired than one entry removes
+        self.expiry_cut = 0  # how often more keys had expired than one operation removes
         self._expired_max = EXPIRED_MIN
         self.expiring = False
         self.expires_actively = True
@@ -176,7 +182,7 @@ class Proposer:
         return self.batcher.size + self.outcomes.pending_bytes
 
     def refuse(self, resource: Resource, refusal: Refusal | None) -> None:
-        """Sets what speaks against writes for want of `resource` (None: nothing). The strictest refusal counts."""
+        """Sets the refusal caused by `resource`, or lifts it with None. The strictest of all refusals applies."""
         self.refusals[resource] = refusal
         self.refusal = strictest(self.refusals.values())
         self.want = strictest((self.refusals["disk"], self.refusals.get("files"), self.refusals["memory"]))
@@ -191,24 +197,24 @@ class Proposer:
         return self.lease.lease_until > Clock.now() and not self.reads
 
     def _on_first_write(self) -> None:
-        if len(self.outcomes.proposals) < IN_FLIGHT_MAX:  # else the end of one wakes
+        if len(self.outcomes.proposals) < IN_FLIGHT_MAX:  # otherwise `wake` is called when an entry completes
             self.wake()
 
     def pump(self) -> None:
-        """To be called once per loop turn: proposes or forwards what was gathered, and serves the reads that may be."""
+        """Proposes or forwards the open batch and serves pending reads. Call it once per loop iteration."""
         leads = self.leading is not None and self.leading.pump()
         if not leads and (self.batcher.callers or self.outcomes.queue or self.reads):
             self.forwarding.forward_all(self._node)
         self.reads.advance_long()
 
     def tick(self) -> None:
-        """Ends what has waited too long; to be called a few times per second."""
+        """Fails overdue batches and reads, and triggers retries. Call it a few times per second."""
         now = self.batcher.now()
         if self.leading is not None:
             self.leading.tick()
         if self.batcher.is_overdue(now):
             self.outcomes.close(self.batcher)
-        self.outcomes.end_late(now)
+        self.outcomes.fail_overdue(now)
         self.reads.tick(now)
         self.blocked.retry_restores()
         if self.group is None:
@@ -217,7 +223,7 @@ class Proposer:
             self.wake()
 
     def remove_expired(self) -> None:
-        """On a leader: proposes the removal of keys whose expiry has passed."""
+        """Proposes the removal of expired keys if this node is the leader."""
         if self.group is None or not self.group.readable or self.machine is None or self.expiring:
             return
         if not self.expires_actively:
@@ -234,28 +240,28 @@ class Proposer:
         self.expired += removed
         self.expiring = False
 
-    # -- other nodes
+    # -- peer messages and node events
 
     def receive(self, peer: str, wire: Any) -> None:
-        """A message of the proposer of the same shard on node `peer`.
+        """Handles a message that node `peer` sent for this shard.
 
         Raises:
-            BadMessage: nothing has changed; the link to `peer` is to be broken.
+            BadMessage: the message is invalid and had no effect. The caller must close the link to `peer`.
         """
         match message := parse(wire):
             case Forward():
                 self.requests.on_forward(peer, message)
                 self.wake()
             case ForwardResponse():
-                self.forwarding.on_forwarded(message)
+                self.forwarding.on_response(message)
                 self.wake()
             case ReadRequest():
                 self.requests.on_read(peer, message)
             case ReadResponse():
-                self.reads.on_done(message)
+                self.reads.on_response(message)
             case Delayed():
-                self.reads.on_later(message)
-                self.forwarding.on_later(message)
+                self.reads.on_delayed(message)
+                self.forwarding.on_delayed(message)
             case ClientServed():
                 self.blocked.served(message.number, message.reply)
 
@@ -267,14 +273,14 @@ class Proposer:
         self.wake()
 
     def installed(self) -> None:
-        """A snapshot replaced the state."""
+        """Resolves in-flight batches and requeues blocked clients after a snapshot has replaced the state."""
         self.outcomes.installed()
         self.blocked.ask_again()
 
     def take_command_counts(self) -> Counter[str]:
-        """How many commands came through each node since the last call, for `Placement`.
+        """Returns the number of commands that came through each node since the last call, for leader placement.
 
-        Clients of the cluster view ask the leader wherever it is, and count for the preferred one.
+        Clients of the cluster view follow the leader wherever it is, so they count for the shard's preferred node.
         """
         demand, (standalone, cluster_view) = self.requests.counts, self.command_counts
         demand[self._node] += standalone

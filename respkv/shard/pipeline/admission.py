@@ -1,7 +1,7 @@
-"""Which writes a shard refuses for want of memory or disk.
+"""Admission control: decides which writes a shard refuses when memory or disk space is short.
 
-A full `maxmemory` refuses commands that add data; a disk refuses more kinds the fuller it is
-(`respkv.server.limits.disk_space`), those that remove data last. `Growth` says what each command needs.
+Reaching `maxmemory` refuses commands that add data. A filling disk refuses more and more kinds of command, and those
+that remove data last (`respkv.server.limits.disk_space`). `Growth` classifies commands by the space that they need.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ Resource = Literal["disk", "files", "memory", "shard"]
 
 
 def strictest(refusals: Iterable[Refusal | None]) -> Refusal | None:
-    """The one that refuses most; of equals the first."""
+    """Returns the refusal that rejects the most commands. The first one wins a tie."""
     return min(filter(None, refusals), key=lambda refusal: refusal.least, default=None)
 
 
 def growth_of_runs(runs: Iterable[Run]) -> Growth:
-    """That of the worst among them."""
+    """Returns the largest growth of any command in `runs`."""
     return max(map(_growth_of_run, runs), default=Growth.NONE)
 
 
@@ -37,8 +37,10 @@ def _growth_of_run(run: Run) -> Growth:
 
 
 def reduce(batch: ClientBatch, error: RespError) -> bool:
-    """Takes the commands that grow most out of a refused batch, and answers them with `error`. False if nothing would
-    be left: then the batch is as it was."""
+    """Removes the commands with the largest growth from a refused batch, and fails them with `error`.
+
+    Returns False, and leaves the batch unchanged, if no command would remain.
+    """
     worst = growth_of_runs(batch.runs)
     runs: list[Run] = []
     sinks: list[Sink] = []
@@ -58,7 +60,7 @@ def reduce(batch: ClientBatch, error: RespError) -> bool:
         return False
     for caller, token in refused:
         caller.fail_command(token, error)
-    if worst is Growth.ADDS:  # as plain SETs do
+    if worst is Growth.ADDS:  # plain SETs have this growth, so they were removed too
         for caller in batch.callers:
             caller.fail(batch.ok, error)
     batch.runs, batch.body, batch.sinks = runs, [], sinks

@@ -1,4 +1,4 @@
-"""Applies committed entries to a replica's state, and hands this node's clients the outcomes that are in them."""
+"""Applies committed entries to a replica's state, and delivers the outcomes in them to this node's clients."""
 
 from __future__ import annotations
 
@@ -8,15 +8,18 @@ from respkv.shard.pipeline.blocked import Blocked
 from respkv.shard.pipeline.inflight import Outcomes, Proposal
 from respkv.shard.protocol.entry import Entry, columns_of, decode_entry, is_entry
 from respkv.shard.protocol.large_values import LongApply, Offload
-from respkv.shard.protocol.legacy import is_old
+from respkv.shard.protocol.legacy import is_legacy
 from respkv.shard.state import legacy
 from respkv.shard.state.local import LocalState
 
-DECODED_MAX = 16  # entries kept in the form decoded for validation, until they are applied
+DECODED_MAX = 16  # how many entries decoded during validation are cached until they are applied
 
 
 class Applying:
-    """Of the shard's entries on `node`. See `LongApply` for `offload` and `fatal`."""
+    """Applies one shard's entries on `node`.
+
+    `offload` runs the writes of large entries on another thread, and `fatal` is called if one of them fails.
+    """
 
     def __init__(
         self,
@@ -35,21 +38,21 @@ class Applying:
         self._blocked = blocked
         self._wake = wake
         self._long_apply = LongApply(offload, wake, fatal)
-        self._term = 0  # of the last entry
+        self._term = 0  # of the last applied entry
         self._decoded: dict[int, tuple[bytes, Entry]] = {}
 
     def keep_decoded(self, index: int, command: bytes, entry: Entry) -> None:
-        """Saves decoding `command` again if it is applied as `index`."""
+        """Caches a decoded entry, so that `command` is not decoded again if it is applied at `index`."""
         if len(self._decoded) >= DECODED_MAX:
             self._decoded.clear()
         self._decoded[index] = command, entry
 
     def apply(self, index: int, term: int, command: bytes) -> None:
-        """Called by the group for each committed entry. What escapes is fatal to the node."""
+        """Applies a committed entry. The Raft group calls this in log order. Any exception is fatal to the node."""
         machine = self._state.writer
         assert machine is not None
         proposal = self._outcomes.proposal_at(index, term)
-        foreseen = self._decoded.pop(index, None)
+        cached = self._decoded.pop(index, None)
         if command[0] != 0:
             machine.apply_nothing(index, term)
         elif proposal is not None and proposal.columns is not None:
@@ -57,8 +60,8 @@ class Applying:
             self._outcomes.settle_proposal(proposal)
             self._blocked.applied(proposal.result)
         elif is_entry(command):
-            known = foreseen is not None and foreseen[0] is command
-            entry = foreseen[1] if foreseen is not None and known else decode_entry(command)
+            known = cached is not None and cached[0] is command
+            entry = cached[1] if cached is not None and known else decode_entry(command)
             machine.apply(index, term, entry.now_ms, columns_of(entry.writes))
             self._applied(entry, None)
         else:
@@ -66,10 +69,10 @@ class Applying:
         self._note_term(term)
 
     def apply_long(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
-        """As `apply`, for a long entry: writes a slice of it and tells whether that was the last."""
+        """Applies the next slice of a chunked entry, and returns whether the entry is now fully applied."""
         machine = self._state.writer
         assert machine is not None
-        if is_old(head):
+        if is_legacy(head):
             if not self._long_apply.advance(lambda: legacy.apply_in_slices(machine, index, term, head, body)):
                 return False
         else:
@@ -87,14 +90,14 @@ class Applying:
         return True
 
     def _applied(self, entry: Entry, proposal: Proposal | None) -> None:
-        """Tells those of this node's clients who wait for it."""
+        """Delivers the outcomes in an applied entry to the clients of this node that wait for them."""
         if proposal is not None:
             self._outcomes.settle_proposal(proposal)
             self._blocked.applied(proposal.result)
             return
         for origin in entry.origins:
             if origin.request < 0:
-                self._blocked.noted(origin)
+                self._blocked.record_served(origin)
             elif origin.node == self._node and origin.request in self._outcomes.forwards:
                 self._outcomes.settle_forwarded(origin.request, origin.replies)
 
@@ -106,5 +109,5 @@ class Applying:
                 self._blocked.ask_again()
 
     def let_go(self) -> None:
-        """The state is about to be closed: ends writing to it."""
+        """Stops applying a chunked entry, because the storage engine is about to be closed."""
         self._long_apply.drop()

@@ -14,11 +14,13 @@ _WAIT_QUEUE_OPS: Final = (BLOCK_OP, WITHDRAW_OP)
 
 
 class Backlog:
-    """What the node knows about replies that it has not delivered yet. A client is a connection, or the name of a node
-    that forwards commands. This base class reports none."""
+    """Reports the replies that the node has not delivered yet. This base class reports none.
+
+    A client is a connection, or the name of a node that forwards commands.
+    """
 
     def undelivered_bytes(self, client: Any) -> int:
-        """The bytes of all replies that the node holds for `client`."""
+        """Returns the size of all replies that the node holds for `client`."""
         return 0
 
     def is_congested(self, client: Any) -> bool:
@@ -27,7 +29,7 @@ class Backlog:
 
 
 class RunBudget:
-    """Bounds the large replies that each client gets from one run of `batches`, together with its backlog."""
+    """Limits the large replies that each client gets from one execution of `batches`, counting its backlog too."""
 
     def __init__(self, batches: list[ClientBatch], backlog: Backlog) -> None:
         self._batches = batches
@@ -36,8 +38,11 @@ class RunBudget:
         self._held_bytes: dict[Any, int] = {}
 
     def admit(self, position: int, size: int) -> bool:
-        """An `Admit`. When a reply does not fit, the client's later commands in the run are refused too, without being
-        executed: otherwise each of them could build a large reply in vain and restart the run."""
+        """Returns whether the command at `position` may have a reply of `size` bytes.
+
+        If it may not, the client's later commands in the batches are refused too, without being executed. Otherwise
+        each of them could build a large reply in vain and restart the execution.
+        """
         if not self._clients:
             self._clients = [caller.client_of(token) for batch in self._batches for caller, token in batch.sinks]
         client = self._clients[position]
@@ -52,7 +57,7 @@ class RunBudget:
     def _refuse_after(self, position: int) -> None:
         client, refused = self._clients[position], [REFUSED_OP, backlog_full().text.encode()]
         runs = [run for batch in self._batches for run in batch.runs if isinstance(run, Ops)]
-        places = [(run.commands, index) for run in runs for index in range(len(run.commands))]
-        for (commands, index), sender in list(zip(places, self._clients, strict=True))[position + 1 :]:
+        locations = [(run.commands, index) for run in runs for index in range(len(run.commands))]
+        for (commands, index), sender in list(zip(locations, self._clients, strict=True))[position + 1 :]:
             if sender == client and command_of(commands[index])[1][0] not in _WAIT_QUEUE_OPS:
                 commands[index] = refused

@@ -1,7 +1,7 @@
-"""Batches: what clients write to one shard, gathered until it is proposed or forwarded as one.
+"""Collects the writes of a node's clients to one shard into batches, which are proposed or forwarded as a unit.
 
-A `Caller` waits for replies, a `ClientBatch` carries commands of several callers to one outcome, and `Batcher`
-collects the next one.
+A `Caller` waits for replies. A `ClientBatch` holds commands of several callers, which share one outcome. The `Batcher`
+builds the next batch.
 """
 
 from __future__ import annotations
@@ -16,15 +16,16 @@ from respkv.shard.protocol.large_values import LONG_BYTES, split_columns
 from respkv.shard.protocol.runs import Ops, Puts, Run
 from respkv.storage.record import encode_puts
 
-LONG_BYTES_PER_S = 8 << 20  # a batch has a second more for as many bytes
+TRANSFER_BYTES_PER_S = 8 << 20  # a batch's timeout grows by one second for this many bytes
 
 
 class Caller:
-    """Who waits for replies: the commands of one read of a connection, a command that spans shards, another node.
+    """A receiver of replies: a connection's pipeline, a command that spans shards, or another node.
 
-    pending    how many batches and reads are open; `done` is called when there is none left
-    proposers  those that hold writes of this caller
-    size       bytes of its commands, for back-pressure
+    Attributes:
+        pending: the number of unfinished batches and reads. `done` is called when it reaches zero.
+        proposers: the handles of the shards that hold writes of this caller.
+        size: the size of its commands in bytes, for back-pressure.
     """
 
     __slots__ = ("pending", "proposers", "size")
@@ -36,41 +37,44 @@ class Caller:
 
     @property
     def client(self) -> Any:
-        """Who sent the commands: a connection, or the name of a node."""
+        """The sender of the commands: a connection, or the name of a node."""
         return ""
 
     def client_of(self, token: int) -> Any:
-        """Who sent the command that was registered with `token`."""
+        """Returns the sender of the command that was submitted with `token`."""
         return self.client
 
     def put(self, token: int, value: Reply) -> None:
-        """The reply of the command that was registered with `token`."""
+        """Receives the reply to the command that was submitted with `token`."""
         raise NotImplementedError
 
     def fail_command(self, token: int, error: RespError) -> None:
-        """The command that was registered with `token` gets no reply from the shard: it was refused or timed out."""
+        """Receives the error for a command that the shard refused, or that timed out."""
         self.put(token, error)
 
     def prepared(self, token: int, value: Reply, check: Callable[[], None]) -> Reply:
-        """`value`, for `put`, which may be long: what takes time is done now, and `check` is called now and then."""
+        """Does the slow work on a possibly large reply in advance, and returns the value to pass to `put`.
+
+        An implementation calls `check` regularly, which lets the event loop run.
+        """
         return value
 
     def fail(self, ok: bytes, error: RespError) -> None:
-        """Plain SETs that were answered in advance with the object `ok` have failed with `error`."""
+        """Replaces the provisional replies of plain SETs, which are the object `ok`, with `error`."""
         raise NotImplementedError
 
     def done(self) -> None:
         raise NotImplementedError
 
     def expect(self, value_bytes: int) -> None:
-        """A value of this size is on its way, which takes its time."""
+        """Announces a large value, which will take time to read and transfer."""
 
     def postpone(self) -> None:
-        """What it waits for takes another second at least."""
+        """Announces that the replies will take at least another second."""
 
 
 class Nobody(Caller):
-    """For commands whose reply nobody waits for."""
+    """A caller that discards its replies."""
 
     __slots__ = ()
 
@@ -82,7 +86,7 @@ class Nobody(Caller):
 
 
 Sink = tuple[Caller, int]
-"""Where a reply goes: the caller and its token for the command."""
+"""The destination of a reply: the caller and its token for the command."""
 
 
 def finish(caller: Caller) -> None:
@@ -93,54 +97,56 @@ def finish(caller: Caller) -> None:
 
 @dataclass(slots=True, eq=False)
 class ClientBatch:
-    """Writes that share one outcome: `applied` or `fail` is called once."""
+    """A batch of commands that share one outcome. Exactly one call of `applied` or `fail` ends it."""
 
     runs: list[Any]
-    sinks: list[Sink]  # where the replies of its commands go, in order
-    callers: list[Caller]  # who waits for the batch as a whole; a caller may be there several times
-    ok: bytes  # the object that stands for the replies of plain SETs
-    deadline: float  # loop time at which it fails if it has no outcome
+    sinks: list[Sink]  # the destinations of the replies, in command order; plain SETs have none
+    callers: list[Caller]  # the callers that wait for the batch as a whole; may contain duplicates
+    ok: bytes  # the provisional reply of its plain SETs
+    deadline: float  # the loop time at which it fails if it has no outcome
     size: int  # in bytes
-    body: list[bytes] = field(
-        default_factory=list
-    )  # the parts of its long values (`respkv.shard.protocol.large_values`)
-    replies: list[Any] = field(default_factory=list)  # of its commands, once they were run
-    sequence: int = 0  # its place among the batches of this node
-    term: int = -1  # in which it was proposed, forwarded or (from another node) accepted
-    origin: str | None = None  # the node that forwarded it, and its request number
+    # The parts of its large values (`respkv.shard.protocol.large_values`).
+    body: list[bytes] = field(default_factory=list)
+    replies: list[Any] = field(default_factory=list)  # set when the leader has executed the commands
+    sequence: int = 0  # its position among the batches of this node
+    term: int = -1  # the term in which it was proposed, forwarded, or accepted from another node
+    origin: str | None = None  # the node that forwarded it here, under the number `request`
     request: int = 0
     target: str = ""  # the node it was forwarded to
-    link_lost: bool = False  # the link to `target` has broken since
-    takes_long: bool = False  # as `target` says
-    has_lost_leader: bool = False  # the process of a leader that had it has ended
-    only_target_knows: bool = False  # whether it was applied: this node's log will not tell
-    must_not_retry: bool = False  # a later batch may have been applied since
-    leaders_lost: int = 0  # so many that had it, without applying it
+    link_lost: bool = False  # the link to `target` broke after it was forwarded
+    is_delayed: bool = False  # `target` has reported a delay
+    has_lost_leader: bool = False  # a leader's process ended while it held the batch
+    outcome_only_at_target: bool = False  # this node's log will not show whether it was applied
+    must_not_retry: bool = False  # a later batch may have been applied, so a retry would reorder writes
+    leaders_lost: int = 0  # how many leaders failed while they held it
 
     @property
     def is_plain(self) -> bool:
-        """Whether it holds nothing but plain SETs, encoded as an entry holds them."""
+        """Whether the batch holds only plain SETs, which are already encoded as log records."""
         return all(type(run) is Puts for run in self.runs)
 
     @property
-    def holds_up(self) -> bool:
-        """Whether those behind it wait until it is answered, to leave together: not for one that may take long."""
-        return not (self.link_lost or self.takes_long)
+    def delays_later_writes(self) -> bool:
+        """Whether later writes wait for this batch's outcome to be forwarded together; not if it may be slow."""
+        return not (self.link_lost or self.is_delayed)
 
     @property
     def is_divisible(self) -> bool:
-        """Whether it may be `cut`: another node gets one answer for all that it has forwarded, and plain SETs of one
-        caller fail together."""
+        """Whether the batch may be split with `cut`.
+
+        A forwarded batch may not, because its node expects one response. Neither may one with plain SETs, because those
+        of one caller fail together.
+        """
         return self.origin is None and all(type(run) is Ops for run in self.runs)
 
     def cut(self, count: int, deadline: float) -> ClientBatch:
-        """Keeps the first `count` commands, and returns a batch of the others."""
+        """Keeps the first `count` commands, and returns a new batch with the remaining ones."""
         commands = [args for run in self.runs for args in run.commands]
         rest = ClientBatch(
             [Ops(commands[count:])], self.sinks[count:], list(self.callers), self.ok, deadline, self.size
         )
         rest.sequence = self.sequence
-        for caller in self.callers:  # each waits for both
+        for caller in self.callers:  # each caller now waits for both batches
             caller.pending += 1
         self.runs, self.sinks, self.size = [Ops(commands[:count])], self.sinks[:count], 0
         return rest
@@ -162,7 +168,7 @@ class ClientBatch:
 
 
 def replace_command(batches: list[ClientBatch], position: int, args: list[bytes]) -> None:
-    """Puts `args` in the place of the command at `position` of all that have replies."""
+    """Replaces the command at `position` of `batches` with `args`. Plain SETs do not count for the position."""
     for batch in batches:
         for run in batch.runs:
             if not isinstance(run, Ops):
@@ -174,10 +180,13 @@ def replace_command(batches: list[ClientBatch], position: int, args: list[bytes]
 
 
 class Batcher:
-    """Collects what this node's clients write to the shard, in order. The base of `Proposer`.
+    """Collects the writes of this node's clients to one shard, in order.
 
-    Plain SETs become columns: after `join`, add them with `put`, or many at once to `slots`, `keys` and `values`.
-    Their reply is the object `ok` until the batch has its outcome. Everything else goes through `write`.
+    Plain SETs (without options) are stored as columns: call `join`, then `put`, or extend `slots`, `keys` and `values`
+    directly. Their provisional reply is the object `ok`. All other commands go through `write`.
+
+    `on_first_write` is called when a new batch is opened. `owner` is an opaque value that is added to
+    `Caller.proposers`, so that the server can tell which shards hold writes of a caller.
     """
 
     def __init__(
@@ -185,45 +194,45 @@ class Batcher:
     ) -> None:
         self.owner = owner
         self._on_first_write = on_first_write
-        self.ok = bytes(bytearray(b"+OK\r\n"))  # an object of its own, compared by identity
+        self.ok = bytes(bytearray(b"+OK\r\n"))  # a distinct object, compared by identity
         self.slots: list[int] = []
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
-        self.caller: Caller | None = None  # the last one that has joined
+        self.caller: Caller | None = None  # the caller that joined last
         self.timeout_s = 5.0
-        self.size = 0  # of what was gathered, in bytes
+        self.size = 0  # of the open batch, in bytes
         self.now = now
         self._runs: list[Run] = []
-        self._ops: list[list[bytes]] | None = None  # the commands of the last run, if more may be added to it
+        self._ops: list[list[bytes]] | None = None  # the commands of the last run, while it can be extended
         self._sinks: list[Sink] = []
-        self.callers: list[Caller] = []  # a caller may be there several times
+        self.callers: list[Caller] = []  # may contain duplicates
         self._body: list[bytes] = []
         self._since = 0.0
 
     @property
     def gathered(self) -> int:
-        """About how many writes have been gathered."""
+        """The approximate number of writes in the open batch."""
         return len(self.keys) + len(self._sinks)
 
     @property
     def has_commands(self) -> bool:
-        """Whether anything but plain SETs has been gathered."""
+        """Whether the open batch holds anything other than plain SETs."""
         return bool(self._sinks)
 
     def is_overdue(self, now: float) -> bool:
         """Whether the open batch has waited for the whole timeout."""
         return bool(self.callers) and self._since + self.timeout_s <= now
 
-    def keep_gathering(self) -> None:
-        """What was gathered may wait as if it had just come."""
+    def restart_timeout(self) -> None:
+        """Restarts the timeout of the open batch."""
         self._since = self.now()
 
     def later(self, deadline: float, value_bytes: int) -> float:
-        """The new deadline of what another node is still busy with, and will answer with so many bytes."""
-        return max(deadline, self.now() + self.timeout_s) + value_bytes / LONG_BYTES_PER_S
+        """Returns the extended deadline for a request whose response is delayed and will have `value_bytes` bytes."""
+        return max(deadline, self.now() + self.timeout_s) + value_bytes / TRANSFER_BYTES_PER_S
 
     def join(self, caller: Caller) -> None:
-        """`caller` is about to write; it will hear of the batch's outcome."""
+        """Registers `caller` for the outcome of the open batch. Call it before adding plain SETs."""
         if not self.callers:
             self._since = self.now()
             self._on_first_write()
@@ -234,17 +243,17 @@ class Batcher:
         self.size += caller.size
 
     def put(self, slot: int, key: bytes, value: bytes) -> None:
-        """Adds a plain SET of the caller that has joined last."""
+        """Adds a plain SET of the caller that joined last."""
         self.slots.append(slot)
         self.keys.append(key)
         self.values.append(value)
 
     def write(self, caller: Caller, token: int, args: list[bytes]) -> None:
-        """Adds a command, whose reply goes to `caller.put(token, ...)`. `args[0]` is upper case."""
+        """Adds a command whose reply goes to `caller.put(token, ...)`. `args[0]` must be upper case."""
         self.write_all(caller, [token], [args])
 
     def write_all(self, caller: Caller, tokens: Iterable[int], commands: list[list[bytes]]) -> None:
-        """`write` for commands, each with the token beside it."""
+        """Adds several commands as `write` does, each with the corresponding token."""
         if self.caller is not caller:
             self.join(caller)
         if self.keys:
@@ -256,7 +265,7 @@ class Batcher:
         self._sinks += zip(repeat(caller), tokens, strict=False)
 
     def _close_puts(self) -> None:
-        """Makes runs of the plain SETs gathered so far."""
+        """Encodes the collected plain SETs as runs."""
         slots, keys, values = self.slots, self.keys, self.values
         self.slots, self.keys, self.values = [], [], []
         self._ops = None
@@ -269,7 +278,7 @@ class Batcher:
         self.size += sum(map(len, body))
 
     def seal(self) -> ClientBatch:
-        """Makes a batch of what was gathered; the next one begins empty."""
+        """Closes the open batch and returns it. The next write opens a new one."""
         if self.keys:
             self._close_puts()
         batch = self.batch(self._runs, self._sinks, self.callers, self._body, self.size, self._since)
@@ -280,7 +289,7 @@ class Batcher:
     def batch(
         self, runs: list[Any], sinks: list[Sink], callers: list[Caller], body: list[bytes], size: int, since: float
     ) -> ClientBatch:
-        """`since`: when its first command came."""
-        batch = ClientBatch(runs, sinks, callers, self.ok, since + self.timeout_s + size / LONG_BYTES_PER_S, size)
+        """Creates a batch whose timeout starts at `since`, the arrival time of its first command."""
+        batch = ClientBatch(runs, sinks, callers, self.ok, since + self.timeout_s + size / TRANSFER_BYTES_PER_S, size)
         batch.body = body
         return batch

@@ -1,13 +1,13 @@
-"""The clients of this node that wait for a key of one shard to have something.
+"""Tracks this node's clients that are blocked on keys of one shard, in BLPOP and similar commands.
 
-The leader knows them by tickets (`respkv.shard.state.wait_queues`). When there is another one, or a link broke, this
-node gives it those that were not served before: it knows of whom entries have served by its own log, or else by what a
-leader said last. A node without a replica gives them again every few seconds.
+The leader keeps the wait queues in memory (`respkv.shard.state.wait_queues`). After a leader change or a broken link,
+this node therefore registers its unserved clients again. It knows which clients were served from its own log, or
+otherwise from a leader's last reply. A node without a replica registers its clients again every few seconds.
 
-Who has waited long enough is answered when the leader says that it was not served. Who gets an error meanwhile, or has
-gone, is taken from the line nevertheless, and what was taken for them is put back.
+A client that times out is answered once the leader confirms that it was not served. A client that gets an error or
+disconnects is still withdrawn from the wait queues, and any element popped for it is pushed back.
 
-A busy script can still serve a waiting client. As in Redis, a client that times out meanwhile is answered when the
+A busy script can still serve a blocked client. As in Redis, a client that times out meanwhile is answered when the
 script ends.
 """
 
@@ -24,22 +24,34 @@ from respkv.shard.pipeline.batcher import Batcher, Caller
 from respkv.shard.protocol.blocking import UNKNOWN, WAITING, Block, Withdraw
 from respkv.shard.protocol.entry import Origin, decode_replies, encode_replies
 from respkv.shard.protocol.messages import ClientServed, Send
-from respkv.shard.protocol.runs import command_of, sent_alike
+from respkv.shard.protocol.runs import command_of, wrap_like
 from respkv.shard.state.executor import Result
 from respkv.shard.state.local import LocalState
 
-ASK_EVERY_S: Final = 5.0
+REGISTER_EVERY_S: Final = 5.0
 
 
 class BlockedClient:
-    """One of them. `answer` gets the reply, once.
+    """A client in a blocking command. `answer` is called once, with its reply.
 
-    known      up to this entry a leader has said that it was not served; -1: none has taken it into its lines yet
-    leaves     it is to be taken from them
-    has_gone   it does not wait for an answer any more
+    Attributes:
+        known: the log index up to which a leader has confirmed that it was not served; -1 if no leader has queued it.
+        is_withdrawing: its removal from the wait queues has been requested.
+        is_abandoned: it has disconnected or received an error, and takes no further reply.
+        timeout_reply: the reply that it gets if it times out.
     """
 
-    __slots__ = ("answer", "arrived_ms", "client", "command", "has_gone", "known", "leaves", "nothing", "number")
+    __slots__ = (
+        "answer",
+        "arrived_ms",
+        "client",
+        "command",
+        "is_abandoned",
+        "is_withdrawing",
+        "known",
+        "number",
+        "timeout_reply",
+    )
 
     def __init__(
         self, client: Any, number: int, arrived_ms: int, command: list[bytes], answer: Callable[[Reply], None]
@@ -49,13 +61,13 @@ class BlockedClient:
         self.arrived_ms = arrived_ms
         self.command = command
         self.answer = answer
-        self.nothing: Reply = None
+        self.timeout_reply: Reply = None
         self.known = -1
-        self.leaves = self.has_gone = False
+        self.is_withdrawing = self.is_abandoned = False
 
 
-class _Question(Caller):
-    """What the leader is asked about one of them. `on_reply` and `on_failure` get the outcome."""
+class _Request(Caller):
+    """Receives the outcome of one operation for a blocked client, and passes it to `on_reply` or `on_failure`."""
 
     __slots__ = ("_client", "_error", "_on_failure", "_on_reply", "_reply")
 
@@ -78,7 +90,7 @@ class _Question(Caller):
         self._error = error
 
     def fail(self, ok: bytes, error: RespError) -> None:
-        """Plain SETs of other callers can fail while this command stays in the batch and is executed."""
+        """Does nothing: plain SETs of other callers can fail while this command stays in the batch and is executed."""
 
     def done(self) -> None:
         if self._error is None:
@@ -88,7 +100,7 @@ class _Question(Caller):
 
 
 class Blocked:
-    """Those who wait for keys of `proposer`'s shard, on `node`."""
+    """The clients of `node` that are blocked on keys of one shard."""
 
     def __init__(self, shard: int, node: str, batcher: Batcher, state: LocalState, *, send: Send) -> None:
         self._shard = shard
@@ -97,122 +109,124 @@ class Blocked:
         self._send = send
         self._node = node
         self._clients: dict[int, BlockedClient] = {}
-        self._number = random.getrandbits(48)  # of no earlier life of this node
-        self._changes = 0  # how often leaders may have lost tickets
-        self._asked_at = 0.0
+        self._number = random.getrandbits(48)  # random, to differ from the numbers used before a restart
+        self._changes = 0  # counts the events in which a leader may have lost its waiters
+        self._registered_at = 0.0
         self._refused_restores: list[list[bytes]] = []
 
     def __len__(self) -> int:
         return len(self._clients)
 
-    # --- what clients do
+    # -- calls from clients
 
     def block(
         self, client: Any, arrived_ms: int, command: list[bytes], answer: Callable[[Reply], None]
     ) -> BlockedClient:
-        """Runs a command that may have to wait. `answer` may be called before this returns."""
+        """Submits a command that may block. `answer` may be called before this returns."""
         self._number += 1
         blocked = BlockedClient(client, self._number, arrived_ms, command, answer)
         self._clients[self._number] = blocked
-        self._ask(blocked)
+        self._register(blocked)
         return blocked
 
-    def give_up(self, blocked: BlockedClient, nothing: Reply) -> None:
-        """It has waited long enough, and gets `nothing` if that is what there was."""
-        if not blocked.leaves:
-            blocked.nothing = nothing
+    def give_up(self, blocked: BlockedClient, timeout_reply: Reply) -> None:
+        """Times the client out. It gets `timeout_reply` unless it turns out to have been served."""
+        if not blocked.is_withdrawing:
+            blocked.timeout_reply = timeout_reply
             self._withdraw(blocked)
 
     def leave(self, blocked: BlockedClient) -> None:
-        """It has gone."""
-        blocked.has_gone = True
-        if not blocked.leaves:
+        """Withdraws a client that has disconnected."""
+        blocked.is_abandoned = True
+        if not blocked.is_withdrawing:
             self._withdraw(blocked)
 
-    # --- what the leader is asked
+    # -- requests to the leader
 
-    def _ask(self, blocked: BlockedClient) -> None:
+    def _register(self, blocked: BlockedClient) -> None:
         changes = self._changes
-        question = _Question(
+        request = _Request(
             blocked.client,
-            lambda reply: self._on_asked(blocked, reply, is_late=changes != self._changes),
-            lambda error: self._on_not_asked(blocked, error),
+            lambda reply: self._on_registered(blocked, reply, is_stale=changes != self._changes),
+            lambda error: self._on_register_failed(blocked, error),
         )
         block = Block(self._node, blocked.number, blocked.arrived_ms, self._known(blocked), blocked.command)
-        self._batcher.write(question, 0, block.encode())
+        self._batcher.write(request, 0, block.encode())
 
     def _known(self, blocked: BlockedClient) -> int:
-        """The last entry of which this node knows whether it has served the client."""
+        """Returns the last log index up to which this node knows that the client was not served."""
         machine = self._state.reader
         if machine is None or not machine.lines.known_from <= blocked.known <= machine.applied:
             return blocked.known
         return machine.applied
 
-    def _on_asked(self, blocked: BlockedClient, reply: Any, *, is_late: bool) -> None:
-        """`is_late`: who has said so may have lost the ticket since."""
+    def _on_registered(self, blocked: BlockedClient, reply: Any, *, is_stale: bool) -> None:
+        """Handles the reply to a `Block` operation. `is_stale` means that its leader may have lost the waiter since."""
         if isinstance(reply, list) and reply[:1] == [WAITING]:
             _, blocked.known, *blocked.command = reply
-            if is_late and not blocked.leaves:
-                self._ask(blocked)
+            if is_stale and not blocked.is_withdrawing:
+                self._register(blocked)
         elif reply != UNKNOWN:
             self._end(blocked, reply)
-        elif not blocked.leaves and not self._learns(blocked, self._ask):
+        elif not blocked.is_withdrawing and not self._retry_from_log(blocked, self._register):
             self._end(blocked, errors.timeout("an earlier leader may have served this client"))
 
-    def _on_not_asked(self, blocked: BlockedClient, error: RespError) -> None:
+    def _on_register_failed(self, blocked: BlockedClient, error: RespError) -> None:
         if blocked.known < 0:
             self._dismiss(blocked, error)
-        elif blocked.number in self._clients and not blocked.leaves:
-            self._ask(blocked)
+        elif blocked.number in self._clients and not blocked.is_withdrawing:
+            self._register(blocked)
 
     def _withdraw(self, blocked: BlockedClient) -> None:
         if blocked.number not in self._clients:
             return
-        blocked.leaves = True
-        question = _Question(
+        blocked.is_withdrawing = True
+        request = _Request(
             blocked.client,
             lambda reply: self._on_withdrawn(blocked, reply),
-            lambda error: self._on_not_withdrawn(blocked, error),
+            lambda error: self._on_withdraw_failed(blocked, error),
         )
-        self._batcher.write(question, 0, Withdraw(self._node, blocked.number, self._known(blocked)).encode())
+        self._batcher.write(request, 0, Withdraw(self._node, blocked.number, self._known(blocked)).encode())
 
     def _on_withdrawn(self, blocked: BlockedClient, reply: Any) -> None:
         if reply is None:
-            self._end(blocked, blocked.nothing)
+            self._end(blocked, blocked.timeout_reply)
         elif reply != UNKNOWN:
             self._end(blocked, reply[0])
-        elif not self._learns(blocked, self._withdraw):
+        elif not self._retry_from_log(blocked, self._withdraw):
             self._end(blocked, errors.timeout("an earlier leader may have served this client"))
 
-    def _learns(self, blocked: BlockedClient, ask: Callable[[BlockedClient], None]) -> bool:
-        """Asks anew if this node's own log will tell what a leader does not know."""
+    def _retry_from_log(self, blocked: BlockedClient, retry: Callable[[BlockedClient], None]) -> bool:
+        """Repeats a request that got `UNKNOWN` if this node's own log can supply the answer. Returns whether it did."""
         machine = self._state.reader
         if machine is None or self._known(blocked) < machine.applied:
             return False
-        ask(blocked)
+        retry(blocked)
         return True
 
-    def _on_not_withdrawn(self, blocked: BlockedClient, error: RespError) -> None:
+    def _on_withdraw_failed(self, blocked: BlockedClient, error: RespError) -> None:
         if errors.is_refusal(error):  # the leader is alive, and will know whether the client was served
             self._withdraw(blocked)
             return
-        blocked.leaves = False
+        blocked.is_withdrawing = False
         self._dismiss(blocked, errors.timeout())
 
     def _dismiss(self, blocked: BlockedClient, error: RespError) -> None:
-        """It gets an error, as no leader is to be had. One may have its ticket nevertheless, or may have served it."""
+        """Fails the client because no leader is reachable, and withdraws it: a leader may still queue or have served
+        it.
+        """
         if blocked.number not in self._clients:
             return
-        if not blocked.has_gone:
-            blocked.has_gone = True
+        if not blocked.is_abandoned:
+            blocked.is_abandoned = True
             blocked.answer(error)
-        if not blocked.leaves:
+        if not blocked.is_withdrawing:
             self._withdraw(blocked)
 
-    # --- what becomes of them
+    # -- outcomes
 
     def served(self, number: int, reply: Reply) -> None:
-        """The leader or an entry says so, or both do."""
+        """Delivers the reply of a served client. Both the leader and the log may report it; the first report counts."""
         blocked = self._clients.get(number)
         if blocked is not None:
             self._end(blocked, reply)
@@ -220,26 +234,26 @@ class Blocked:
     def _end(self, blocked: BlockedClient, reply: Reply) -> None:
         if self._clients.pop(blocked.number, None) is None:
             return
-        if not blocked.has_gone:
+        if not blocked.is_abandoned:
             blocked.answer(reply)
             return
         back = gives_back(command_of(blocked.command)[1], reply)
         if back is not None:
-            self._give_back(sent_alike(blocked.command, back))
+            self._restore(wrap_like(blocked.command, back))
 
-    def _give_back(self, command: list[bytes]) -> None:
-        """Restores elements that were popped for a client that has gone. Retries if that was certainly not applied."""
+    def _restore(self, command: list[bytes]) -> None:
+        """Restores elements that were popped for an abandoned client. Retries if that was certainly not applied."""
 
         def on_failure(error: RespError) -> None:
             if errors.is_refusal(error):  # this can last for hours, and retrying at once would be a busy loop
                 self._refused_restores.append(command)
             elif error.text.startswith("CLUSTERDOWN "):
-                self._give_back(command)
+                self._restore(command)
 
-        self._batcher.write(_Question(None, lambda _reply: None, on_failure), 0, command)
+        self._batcher.write(_Request(None, lambda _reply: None, on_failure), 0, command)
 
     def applied(self, result: Result | None) -> None:
-        """An entry of this leader is applied: tells clients who had waited what it has served them."""
+        """Delivers the replies of the blocked clients that an applied entry of this leader has served."""
         machine = self._state.reader
         if result is None or machine is None:
             return
@@ -250,30 +264,32 @@ class Blocked:
             else:
                 self._send(node, ClientServed(self._shard, number, reply).wire())
 
-    def noted(self, origin: Origin) -> None:
-        """Another leader's entry has served a client who had waited."""
+    def record_served(self, origin: Origin) -> None:
+        """Records that an entry of another leader has served a blocked client, and answers it if it is on this node."""
         machine = self._state.reader
         assert machine is not None
         machine.lines.note(machine.applied, (origin.node, -origin.request), origin.replies)
         if origin.node == self._node:
             replies = decode_replies(origin.replies, 1)
-            if replies is not None:  # else the leader's node tells
+            if replies is not None:  # a reply too large for the log comes from the leader instead
                 self.served(-origin.request, replies[0])
 
     def retry_restores(self) -> None:
         """Resubmits the restoring commands that admission control has refused. Call it periodically."""
         commands, self._refused_restores = self._refused_restores, []
         for command in commands:
-            self._give_back(command)
+            self._restore(command)
 
     def ask_again(self) -> None:
-        """There is another leader, or a link broke: tickets may be lost."""
+        """Registers all waiting clients again, after a leader change or a broken link."""
         self._changes += 1
-        for blocked in [blocked for blocked in self._clients.values() if blocked.known >= 0 and not blocked.leaves]:
-            self._ask(blocked)
+        for blocked in [
+            blocked for blocked in self._clients.values() if blocked.known >= 0 and not blocked.is_withdrawing
+        ]:
+            self._register(blocked)
 
     def tick(self, now: float) -> None:
-        """On a node without a replica, which does not hear of another leader."""
-        if self._clients and now - self._asked_at >= ASK_EVERY_S:
-            self._asked_at = now
+        """Registers all waiting clients again periodically, on a node that has no replica to notice leader changes."""
+        if self._clients and now - self._registered_at >= REGISTER_EVERY_S:
+            self._registered_at = now
             self.ask_again()

@@ -1,8 +1,8 @@
-"""To the leader's node: what clients of another node write and read, and the replies that come back.
+"""Forwards the writes and reads of this node's clients to the shard's leader, and handles the responses.
 
-A batch goes there as one message, and so do all reads of a loop turn. A batch names the term that it is meant for and
-is refused in any other: after a refusal no later batch of the same term can overtake it.
-`respkv.shard.pipeline.forward_server` is the other side.
+Each batch is one message, and so are all reads of a loop iteration. A batch names the term that it is meant for, and is
+refused in any other term. So no later batch of the same term can overtake a refused one.
+`respkv.shard.pipeline.forward_server` is the leader's side.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from respkv.shard.pipeline.batcher import Batcher, ClientBatch
 from respkv.shard.pipeline.inflight import Outcomes
 from respkv.shard.pipeline.leader_hint import Leadership
 from respkv.shard.pipeline.reads import Reads
-from respkv.shard.protocol.large_values import hand_out
+from respkv.shard.protocol.large_values import attach_parts
 from respkv.shard.protocol.messages import (
     APPLIED,
     REFUSED,
@@ -32,11 +32,11 @@ from respkv.shard.protocol.messages import (
 from respkv.shard.protocol.runs import encode_runs
 from respkv.shard.state.scripts import runs_scripts
 
-SCRIPTS_MAX = 50  # in one message
+SCRIPTS_MAX = 50  # per message
 
 
-class Forwarding:
-    """Sends what has gathered on this node, with the reads that wait."""
+class ForwardClient:
+    """Sends one shard's batches and pending reads to its leader."""
 
     def __init__(
         self,
@@ -55,10 +55,10 @@ class Forwarding:
         self._leadership = leadership
         self._send = send
         self._request = random.getrandbits(48)
-        self._leader_is_full = False  # it has refused what adds data, and taken none since
+        self._leader_is_full = False  # it refused a write for lack of space and has accepted no data since
 
     def forward_all(self, node: str) -> None:
-        """Sends what may leave now, unless this `node` is the leader's."""
+        """Forwards everything that may be sent now. Does nothing if the leader is unknown or is the local `node`."""
         leader = self._leadership.leader()
         if leader is None or leader[0] == node:
             return
@@ -72,17 +72,19 @@ class Forwarding:
                 self._leadership.no_leader_at(name)
 
     def _may_forward(self, term: int) -> bool:
-        """One batch at a time goes to a leader that is full: what it leaves of one must not be overtaken."""
-        under_way = sum([batch.holds_up for batch in self._outcomes.forwards.values()])
-        if under_way and self._leader_is_full:
+        """Whether another batch may be sent. A full leader gets one at a time, so none overtakes a reduced batch's
+        retry.
+        """
+        in_flight = sum([batch.delays_later_writes for batch in self._outcomes.forwards.values()])
+        if in_flight and self._leader_is_full:
             return False
-        return self._outcomes.have_room(term, under_way, self._batcher.size)
+        return self._outcomes.has_room(term, in_flight, self._batcher.size)
 
     def _forward_batch(self, name: str, term: int) -> bool:
         outcomes = self._outcomes
         outcomes.close(self._batcher)
         batch = outcomes.queue[0]
-        self._send_few_scripts(batch)
+        self._limit_scripts(batch)
         self._reads.join_those_of(batch)
         self._request += 1
         fields = self._shard, self._request, term, encode_runs(batch.runs)
@@ -92,24 +94,24 @@ class Forwarding:
             return False
         del outcomes.queue[0]
         batch.term, batch.target = term, name
-        batch.only_target_knows = not self._leadership.has_replica
+        batch.outcome_only_at_target = not self._leadership.has_replica
         outcomes.forwards[self._request] = batch
         return True
 
-    def _send_few_scripts(self, batch: ClientBatch) -> None:
-        """The leader cannot divide what it gets, and does nothing else meanwhile."""
+    def _limit_scripts(self, batch: ClientBatch) -> None:
+        """Splits a batch with many scripts, because the leader cannot split it and does nothing else while it runs."""
         if len(batch.sinks) > SCRIPTS_MAX and batch.is_divisible:
             commands = [args for run in batch.runs for args in run.commands]
-            places = [place for place, args in enumerate(commands) if runs_scripts(args)]
-            if len(places) > SCRIPTS_MAX:
+            positions = [position for position, args in enumerate(commands) if runs_scripts(args)]
+            if len(positions) > SCRIPTS_MAX:
                 deadline = batch.deadline + self._batcher.timeout_s
-                self._outcomes.queue.insert(1, batch.cut(places[SCRIPTS_MAX], deadline))
+                self._outcomes.queue.insert(1, batch.cut(positions[SCRIPTS_MAX], deadline))
 
-    def on_forwarded(self, response: ForwardResponse) -> None:
+    def on_response(self, response: ForwardResponse) -> None:
         """Handles the leader's response. Raises BadMessage, without changing anything, if it is invalid."""
         outcomes, request, status, content = self._outcomes, response.request, response.status, response.content
         if response.parts:
-            hand_out(content, response.parts)
+            attach_parts(content, response.parts)
         batch = outcomes.forwards.get(request)
         if batch is None:
             return
@@ -128,16 +130,19 @@ class Forwarding:
         else:
             self._on_failed(batch, content)
 
-    def on_later(self, delayed: Delayed) -> None:
-        """The answer takes its time."""
+    def on_delayed(self, delayed: Delayed) -> None:
+        """Extends the deadline of a forwarded batch whose response is delayed."""
         batch = self._outcomes.forwards.get(delayed.request)
         if batch is not None:
             batch.deadline = self._batcher.later(batch.deadline, delayed.value_bytes)
-            batch.takes_long = True
+            batch.is_delayed = True
 
     def _on_failed(self, batch: ClientBatch, error: RespError) -> None:
-        """The leader has taken nothing of `batch`. If its disk is full, it may take the batch without the commands that
-        need most room, unless a later batch is under way."""
+        """Handles a batch that the leader rejected as a whole.
+
+        If the leader's disk is full, the batch is retried without the commands that need the most space, unless a later
+        batch is in flight.
+        """
         if errors.is_misconf(error):
             self._leader_is_full = True
             if not self._outcomes.forwards and reduce(batch, error):
@@ -146,7 +151,7 @@ class Forwarding:
         self._outcomes.fail(batch, error)
 
     def link_lost(self, peer: str) -> None:
-        """What node `peer` was asked may or may not have been done."""
+        """Handles a broken link to `peer`, which may or may not have executed the requests that it was sent."""
         self._reads.link_lost(peer)
         for batch in self._outcomes.forwards.values():
             batch.link_lost = batch.link_lost or batch.target == peer

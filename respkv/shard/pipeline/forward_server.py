@@ -1,5 +1,7 @@
-"""On the leader's node: what other nodes ask for, on behalf of their clients
-(`respkv.shard.pipeline.forward_client`)."""
+"""Handles, on the leader, the batches and reads that other nodes forward for their clients.
+
+`respkv.shard.pipeline.forward_client` is the sending side.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ from respkv.cluster.slots import slot_of
 from respkv.reply import LongBulk, RespError
 from respkv.reply_limit import SCALARS, backlog_full, is_large, overflows, size_of
 from respkv.shard.pipeline.admission import Refusal, Resource, growth_of_runs, strictest
-from respkv.shard.pipeline.batcher import LONG_BYTES_PER_S, Batcher, Caller, Sink, finish
+from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, Caller, Sink, finish
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import Outcomes
 from respkv.shard.pipeline.leader_hint import Leadership
@@ -36,11 +38,11 @@ from respkv.shard.protocol.validation import check_commands, checked_runs
 from respkv.shard.state.local import LocalState
 from respkv.storage.errors import Damaged
 
-REPLY_BYTES_MAX = 4 << 20  # a message of replies to forwarded reads ends when it has more
+REPLY_BYTES_MAX = 4 << 20  # a response takes no further reads once its replies exceed this size
 
 
 class Responder(NamedTuple):
-    """What a `Forwarded` needs in order to respond to its node."""
+    """The dependencies that a forwarded request needs in order to send its response."""
 
     leadership: Leadership
     hooks: ServerHooks
@@ -48,7 +50,10 @@ class Responder(NamedTuple):
 
 
 class Forwarded(Caller):
-    """Another node's batch or reads, answered by one message. Reads that fail are refused, so that it asks again."""
+    """Collects the replies to another node's batch or reads, and sends them in one response.
+
+    Reads that fail are reported as refused, so that the node sends them again.
+    """
 
     __slots__ = ("_kind", "_peer", "_request", "_responder", "_values", "commands", "failed", "value_bytes")
 
@@ -59,7 +64,7 @@ class Forwarded(Caller):
         self._kind = kind
         self._request = request
         self._values: list[Any] = [None] * count
-        self.commands: list[list[bytes]] = []  # of a batch, by token
+        self.commands: list[list[bytes]] = []  # by token; empty for a read request
         self.value_bytes = 0
         self.failed: RespError | None = None
 
@@ -68,7 +73,7 @@ class Forwarded(Caller):
         return self._peer
 
     def put(self, token: int, value: Any) -> None:
-        if type(value) not in SCALARS and type(value) is not LongBulk:  # `expect` counts a long value
+        if type(value) not in SCALARS and type(value) is not LongBulk:  # `expect` has counted a `LongBulk`
             size = size_of(value)
             if is_large(size) and self._is_read(token) and overflows(self._undelivered_bytes(), size):
                 value, size = backlog_full(), 0
@@ -83,11 +88,11 @@ class Forwarded(Caller):
 
     @property
     def count(self) -> int:
-        """How many replies there will be."""
+        """The number of replies that the response will contain."""
         return len(self._values)
 
     def cut(self, count: int) -> None:
-        """Answers only the first `count`."""
+        """Limits the response to the first `count` replies."""
         del self._values[count:]
 
     def fail(self, ok: bytes, error: RespError) -> None:
@@ -95,17 +100,17 @@ class Forwarded(Caller):
 
     def expect(self, value_bytes: int) -> None:
         self.value_bytes += value_bytes
-        self._tell_later(value_bytes)
+        self._send_delay(value_bytes)
 
     def postpone(self) -> None:
-        self._tell_later(LONG_BYTES_PER_S)
+        self._send_delay(TRANSFER_BYTES_PER_S)
 
-    def _tell_later(self, value_bytes: int) -> None:
+    def _send_delay(self, value_bytes: int) -> None:
         leadership, _, send = self._responder
         send(self._peer, Delayed(leadership.shard, self._request, value_bytes).wire())
 
     def _cut_at_overflow(self) -> None:
-        """Leaves out the reads that did not fit beside earlier ones, so that their node asks for them again."""
+        """Drops the replies from the first read that exceeded the backlog limit, so that they are sent again."""
         error = backlog_full()
         for token, value in enumerate(self._values):
             if type(value) is RespError and value == error:
@@ -127,7 +132,7 @@ class Forwarded(Caller):
         send(self._peer, response.wire())
 
 
-class Requests:
+class ForwardServer:
     """Accepts the requests that other nodes forward for one shard. `counts` has the number of commands per node."""
 
     def __init__(

@@ -1,9 +1,9 @@
-"""What becomes of each batch of one shard. It has exactly one outcome:
+"""Tracks each batch of one shard until it has an outcome. There are three:
 
-- *applied*: its entry was applied here, or the leader says so.
-- *not applied*: it was never proposed, or refused, or an entry of a later term was applied first. It is proposed again
-  until its deadline; then the client gets `-CLUSTERDOWN`.
-- *unknown* at the deadline: the client gets `-TIMEOUT`. It is never proposed again.
+- *Applied*: its entry was applied on this node, or the leader reports that it was.
+- *Not applied*: it was never proposed, or was refused, or an entry of a later term was applied first. The batch is
+  retried until its deadline; then its clients get `-CLUSTERDOWN`.
+- *Unknown* at the deadline: its clients get `-TIMEOUT`. The batch is never retried.
 """
 
 from __future__ import annotations
@@ -27,13 +27,16 @@ from respkv.storage.batch import Columns
 
 IN_FLIGHT_MAX = 3
 LEADERS_MAX = 4
-"""Once so many were lost while they had a batch it gets no more time: it may be what they cannot cope with."""
+"""A batch's deadline is not extended after this many leaders failed while holding it, since it may be the cause."""
 
 
-def spare_next_leader(batch: ClientBatch) -> None:
-    """The leader that had `batch` is lost, and will be asked no more. If a script has made it hang, the next one must
-    not get that: scripts are answered with an error, and the other commands are run there. If the leader's process has
-    ended, as its link has, scripts are run once more, too."""
+def protect_next_leader(batch: ClientBatch) -> None:
+    """Protects the next leader from scripts in a batch whose leader has failed.
+
+    A script may have made that leader hang, so scripts are replaced with errors and only the other commands are
+    retried. If the link broke as well, the leader's process probably ended; then the scripts are retried too, but only
+    once.
+    """
     if batch.link_lost and not batch.has_lost_leader:
         batch.has_lost_leader = True
         return
@@ -49,17 +52,18 @@ class Proposal:
 
     term: int
     now_ms: int
-    batches: list[ClientBatch]  # those in it; none once they have their outcome
-    columns: Columns | None  # what it writes; None if that is long and went into the log before it
-    result: Result | None  # of their commands, if any had to be run
+    batches: list[ClientBatch]  # emptied when they have their outcome
+    columns: Columns | None  # the entry's records; None if they are large and were proposed in chunks
+    result: Result | None  # of executing the commands; None if the entry holds only plain SETs
 
 
 class Outcomes:
-    """All batches of a shard that have none yet, by where they are.
+    """Holds the batches of one shard that have no outcome yet.
 
-    queue      not under way; in order
-    proposals  by index: what this node has proposed there, until that is applied
-    forwards   by request number: sent to the leader's node
+    Attributes:
+        queue: the batches that are not in flight, in order.
+        proposals: the entries that this node has proposed and not yet applied, by log index.
+        forwards: the batches sent to the leader, by request number.
     """
 
     def __init__(self, shard: Shard, leadership: Leadership, *, send: Send, wake: Callable[[], None]) -> None:
@@ -74,82 +78,88 @@ class Outcomes:
         self._sequence = 0
 
     def add(self, batch: ClientBatch) -> None:
-        """Puts a new batch at the end of the queue."""
+        """Appends a new batch to the queue."""
         self._sequence += 1
         batch.sequence = self._sequence
         self.pending_bytes += batch.size
         self.queue.append(batch)
 
     def close(self, batcher: Batcher) -> None:
-        """Puts what was gathered there."""
+        """Seals the open batch of `batcher`, if there is one, and appends it to the queue."""
         if batcher.callers:
             self.add(batcher.seal())
 
     @property
     def owes(self) -> bool:
-        """Whether another node waits for an outcome that this one may come to know."""
+        """Whether another node waits for an outcome that this node may still learn."""
         if self._leadership.leader() is None:
             return False
         proposed = [batch for proposal in self.proposals.values() for batch in proposal.batches]
         return any(batch.origin is not None for batch in self.queue + proposed)
 
-    def have_room(self, term: int, under_way: int, gathered_bytes: int) -> bool:
-        """Whether another batch may leave, to a leader in `term`, while so many are `under_way`. As much must wait as
-        is under way: an entry costs the same whatever it holds."""
-        if under_way >= (IN_FLIGHT_MAX if self._leadership.has_replica else 1) or self._older_under_way(term):
+    def has_room(self, term: int, in_flight: int, gathered_bytes: int) -> bool:
+        """Whether another batch may go to the leader of `term` while `in_flight` batches await their outcome.
+
+        At least as many bytes must be waiting as are in flight, because an entry has a high fixed cost.
+        """
+        if in_flight >= (IN_FLIGHT_MAX if self._leadership.has_replica else 1) or self._older_in_flight(term):
             return False
-        if under_way == 0:
+        if in_flight == 0:
             return True
         waiting = gathered_bytes + sum(batch.size for batch in self.queue)
-        slow = sum(batch.size for batch in self.forwards.values() if not batch.holds_up)
+        slow = sum(batch.size for batch in self.forwards.values() if not batch.delays_later_writes)
         return 2 * waiting >= self.pending_bytes + gathered_bytes - slow
 
-    def _older_under_way(self, term: int) -> bool:
-        """Whether a batch of another term has no outcome yet: later ones must not overtake it."""
+    def _older_in_flight(self, term: int) -> bool:
+        """Whether a batch of another term is still in flight. Later batches must not overtake it."""
         return any(batch.term != term for batch in self.forwards.values()) or any(
             proposal.term != term for proposal in self.proposals.values()
         )
 
     def forbid_retries_before(self, batch: ClientBatch) -> None:
-        """`batch` may have been applied: earlier ones whose link was lost would come too late."""
+        """Forbids retries of earlier batches whose link broke, which would come after a possibly applied `batch`."""
         for earlier in self.forwards.values():
             if earlier.link_lost and earlier.sequence < batch.sequence:
                 earlier.must_not_retry = True
 
     def _leave_unknown(self, batch: ClientBatch, reason: str) -> None:
-        """This node will not know what became of a batch that it proposed. If another node with a replica forwarded it,
-        that finds out from its own log, and needs no answer."""
+        """Gives up on a proposed batch whose outcome this node cannot learn.
+
+        A replica that forwarded the batch needs no response, because it finds the outcome in its own log.
+        """
         if batch.origin in self._shard.replicas:
             self.pending_bytes -= batch.size
         else:
             self.fail(batch, errors.timeout(reason))
 
     def resolve_older(self, term: int) -> None:
-        """An entry of `term` was applied: what was proposed in earlier terms and is not applied will never be."""
+        """Resolves the batches of earlier terms after an entry of `term` was applied: they can never be applied now."""
         lost: list[ClientBatch] = []
         for index in [i for i, proposal in self.proposals.items() if proposal.term < term]:
             lost += self.proposals.pop(index).batches
         for request in [r for r, batch in self.forwards.items() if 0 <= batch.term < term]:
             batch = self.forwards.pop(request)
-            if batch.only_target_knows:
+            if batch.outcome_only_at_target:
                 self._fail_unknown(batch)
                 continue
             # A leader that transferred its leadership did not hang. It refuses the batch, but that message travels on
             # another link than the new leader's first entry and can arrive after it.
             if not self._leadership.was_transferred(batch.term):
-                spare_next_leader(batch)
+                protect_next_leader(batch)
             lost.append(batch)
         self.leader_lost(lost)
 
     def leader_lost(self, batches: list[ClientBatch]) -> None:
-        """Proposes again what a leader had and has not applied."""
+        """Retries batches that a failed leader held and did not apply."""
         for batch in batches:
             batch.leaders_lost += 1
         self.requeue(batches)
 
     def requeue(self, batches: list[ClientBatch]) -> None:
-        """Proposes again what was certainly not applied, in its old order."""
-        mine: list[ClientBatch] = []
+        """Retries batches that were certainly not applied, in their original order. Forwarded ones go back to their
+        node.
+        """
+        local: list[ClientBatch] = []
         for batch in batches:
             batch.term = -1
             if batch.origin is not None:
@@ -157,39 +167,39 @@ class Outcomes:
             elif batch.must_not_retry:
                 self.fail(batch, errors.cluster_down("the link to the leader broke"))
             else:
-                batch.link_lost = batch.only_target_knows = batch.takes_long = False
-                mine.append(batch)
-        if mine:
-            self.queue = sorted(mine + self.queue, key=lambda batch: batch.sequence)
+                batch.link_lost = batch.outcome_only_at_target = batch.is_delayed = False
+                local.append(batch)
+        if local:
+            self.queue = sorted(local + self.queue, key=lambda batch: batch.sequence)
             self._wake()
 
     def refuse_stale(self, leads_in: int) -> None:
-        """The role or the term has changed: refuses what other nodes forwarded for an earlier term."""
+        """Refuses the queued batches that other nodes forwarded for another term than `leads_in`."""
         stale = [batch for batch in self.queue if batch.origin is not None and batch.term != leads_in]
         for batch in stale:
             self.queue.remove(batch)
             self._refuse(batch)
 
     def _refuse(self, batch: ClientBatch) -> None:
-        """Gives a batch back to the node that forwarded it."""
+        """Returns a batch to the node that forwarded it."""
         self.pending_bytes -= batch.size
         if batch.origin is not None:
             response = ForwardResponse(self._shard.id, batch.request, REFUSED, self._leadership.leader())
             self._send(batch.origin, response.wire())
 
     def installed(self) -> None:
-        """A snapshot replaced the state, and does not tell which of the batches under way it holds."""
+        """Handles an installed snapshot, which does not show which of the in-flight batches it contains."""
         proposals, self.proposals = self.proposals, {}
         for proposal in proposals.values():
             for batch in proposal.batches:
                 self._leave_unknown(batch, "this replica was replaced by a snapshot")
         for batch in self.forwards.values():
-            batch.only_target_knows = True
+            batch.outcome_only_at_target = True
         self.fail_unknowable()
 
     def fail_unknowable(self) -> None:
-        """Ends batches whose outcome only their target knew, if the link to that was lost."""
-        for request in [r for r, batch in self.forwards.items() if batch.only_target_knows and batch.link_lost]:
+        """Fails the forwarded batches whose outcome only their target knows, if the link to the target has broken."""
+        for request in [r for r, batch in self.forwards.items() if batch.outcome_only_at_target and batch.link_lost]:
             self._fail_unknown(self.forwards.pop(request))
 
     def _fail_unknown(self, batch: ClientBatch) -> None:
@@ -197,19 +207,19 @@ class Outcomes:
         self.fail(batch, errors.timeout("its outcome was lost with a link"))
 
     def postpone(self, until: float) -> None:
-        """What waits here, or was proposed here, has time at least until then."""
+        """Extends the deadlines of queued and locally proposed batches to at least `until`."""
         for batch in [*self.queue, *(batch for proposal in self.proposals.values() for batch in proposal.batches)]:
             if batch.leaders_lost < LEADERS_MAX:
                 batch.deadline = max(batch.deadline, until)
 
     def fail_queue(self, error: RespError) -> None:
-        """Ends what is not under way."""
+        """Fails all batches that are not in flight."""
         queue, self.queue = self.queue, []
         for batch in queue:
             self.fail(batch, error)
 
-    def end_late(self, now: float) -> None:
-        """Ends the batches that have waited too long."""
+    def fail_overdue(self, now: float) -> None:
+        """Fails the batches whose deadline has passed."""
         for batch in [b for b in self.queue if b.deadline <= now]:
             self.queue.remove(batch)
             self.fail(batch, errors.cluster_down())
@@ -224,7 +234,7 @@ class Outcomes:
                     self.fail(batch, errors.timeout())
 
     def proposal_at(self, index: int, term: int) -> Proposal | None:
-        """What this node has proposed as the entry that is being applied; None if the entry is another one's."""
+        """Removes and returns this node's proposal for the entry being applied, or None if another leader wrote it."""
         proposal = self.proposals.pop(index, None)
         if proposal is not None and proposal.term != term:
             self.requeue(proposal.batches)
@@ -237,12 +247,14 @@ class Outcomes:
             self.settle(batch, batch.replies)
 
     def settle_forwarded(self, request: int, encoded: bytes) -> None:
-        """The log says that a forwarded batch was applied. If its replies were too long for the log, only its target
-        knows them."""
+        """Completes a forwarded batch that the log shows as applied.
+
+        If its replies were too large for the entry, the batch keeps waiting for the leader's response.
+        """
         batch = self.forwards[request]
         replies = decode_replies(encoded, len(batch.sinks))
         if replies is None:
-            batch.only_target_knows = True
+            batch.outcome_only_at_target = True
             self.fail_unknowable()
             return
         del self.forwards[request]

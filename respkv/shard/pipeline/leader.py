@@ -1,11 +1,11 @@
-"""On the leader: has batches of all nodes run together, and proposes what they have written as one entry.
+"""On the leader, executes the batches of all nodes together and proposes their records as one log entry.
 
-Commands are run only when the whole log is applied; what comes meanwhile gathers. A run that takes long is suspended at
-the end of the turn and resumed in the next one (`respkv.keyspace.suspension`): others are served meanwhile, and read
-the state as it was before.
+One execution of batches is called a run. A run starts only when the whole log is applied; commands that arrive
+meanwhile are batched. A slow run is suspended at the end of the loop iteration and resumed in the next one
+(`respkv.keyspace.suspension`). Other clients are served in between, and read the state from before the run.
 
-Plain SETs need no run: up to three entries of them may follow each other, each as full as those before it. Writes also
-gather while clients are still sending (`respkv.shard.pipeline.pace`).
+Plain SETs need no execution, so up to three entries of them may be in flight, each at least as large as the earlier
+ones together. Writes are also held back while clients are still sending (`respkv.shard.pipeline.pace`).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from respkv.raft.group import Group
 from respkv.reply import RespError
 from respkv.shard.pipeline.admission import Refusal
 from respkv.shard.pipeline.backlog import RunBudget
-from respkv.shard.pipeline.batcher import LONG_BYTES_PER_S, Batcher, ClientBatch, replace_command
+from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, ClientBatch, replace_command
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import Outcomes, Proposal
 from respkv.shard.pipeline.pace import Pace
@@ -29,20 +29,20 @@ from respkv.shard.protocol.entry import Origin, columns_of, encode_entry, encode
 from respkv.shard.protocol.large_values import LONG_BYTES, in_pieces
 from respkv.shard.protocol.operations import REFUSED_OP
 from respkv.shard.protocol.runs import Ops
-from respkv.shard.state.executor import DamagedCommand, EndedCommand, Result
+from respkv.shard.state.executor import CommandHitCorruption, EndedCommand, Result
 from respkv.shard.state.local import LocalState
 from respkv.shard.state.machine import Machine
 from respkv.storage.batch import Columns
 from respkv.storage.errors import Damaged
 
-ENTRY_BYTES_MAX = 16 << 20  # an entry is full with so many; one client's read may go beyond it
-PATIENCE_S = 5  # for which a long command, or what is done with its reply, may hold up the loop
-TELL_AFTER_S = 0.1  # other nodes are told that a run takes long, and again each second
-HELD_BYTES_MAX = 64 << 10  # what is longer is worth an entry
+ENTRY_BYTES_MAX = 16 << 20  # an entry takes no further batch beyond this size; a single batch may exceed it
+PATIENCE_S = 5  # election timeout extension: a slow command or its reply may block the loop this long
+NOTIFY_AFTER_S = 0.1  # forwarding nodes learn of a slow run after this long, and then once a second
+HELD_BYTES_MAX = 64 << 10  # a batch of this size is proposed without waiting for more writes
 
 
 def _propose_changes(group: Group, now_ms: int, origins: list[Origin], changes: Changes) -> tuple[int, Columns | None]:
-    """Proposes what a run has written. Returns the entry's index, and its records if they are not long."""
+    """Proposes the records of a run. Returns the entry's index and its columns, or None for them if it is chunked."""
     if changes.value_bytes <= LONG_BYTES:
         columns = changes.batch.columns()
         return group.propose(encode_entry(now_ms, origins, [written(columns)])), columns
@@ -51,7 +51,7 @@ def _propose_changes(group: Group, now_ms: int, origins: list[Origin], changes: 
 
 
 def _may_stop(batches: list[ClientBatch], count: int) -> bool:
-    """Whether a run of `batches` may end behind the first `count` commands. Not behind the last one."""
+    """Whether a run of `batches` may stop early, after the first `count` commands. False after the last command."""
     if count == sum(len(batch.sinks) for batch in batches):
         return False
     for batch in batches:
@@ -62,7 +62,10 @@ def _may_stop(batches: list[ClientBatch], count: int) -> bool:
 
 
 class Leading:
-    """What a replica's proposer does while it leads. `proposed`: how many entries there were."""
+    """Does the leader's work for one shard. `proposed` counts the entries that it has proposed.
+
+    `set_busy` is called with the refusal to apply while a script keeps the shard busy, and with None afterwards.
+    """
 
     def __init__(
         self,
@@ -85,18 +88,18 @@ class Leading:
         self._reads = reads
         self._state = state
         self._hooks = hooks
-        self._pace = pace
+        self.pace = pace
         self._is_replicated = is_replicated
         self._wake = wake
         self._set_busy = set_busy
-        self._led_in = -1  # the term in which this node leads
-        self._answered = 0  # the last entry that was answered and is not applied
-        self._is_damaged = False  # a record that the next commands need is damaged here: another node is to lead
-        self._running: list[ClientBatch] = []  # the batches of the run that is suspended
-        self._tell_at = 0.0  # when other nodes are told next that it goes on
+        self._led_in = -1  # the term in which this node leads, or -1
+        self._acknowledged = 0  # the last entry that was acknowledged but is not yet applied
+        self._needs_corrupt_record = False  # the next commands need a record that is corrupt here; leadership must move
+        self._running: list[ClientBatch] = []  # the batches of the suspended run
+        self._notify_at = 0.0  # when to send the next delay notice for the suspended run
 
     def pump(self) -> bool:
-        """Proposes what was gathered, and serves reads, once per loop turn. False if another node leads."""
+        """Proposes waiting batches and serves reads, once per loop iteration. Returns whether this node leads."""
         group, batcher, outcomes, reads = self._group, self._batcher, self._outcomes, self._reads
         self._follow_role()
         if not group.leader:
@@ -105,10 +108,10 @@ class Leading:
             reads.serve(group)
             group.feed()
             return True
-        if batcher.callers and not (outcomes.proposals or reads) and self._waits():
+        if batcher.callers and not (outcomes.proposals or reads) and self._holds_batch():
             return True  # there is nothing else to do
         group.move_commit()
-        if not self._answer():
+        if not self._acknowledge():
             group.apply_committed()
         if reads:
             reads.serve(group)
@@ -130,98 +133,102 @@ class Leading:
         return self._state.reader
 
     def _follow_role(self) -> None:
-        """Lets go of what belongs to an earlier role or term."""
+        """Discards the state of an earlier role or term."""
         group = self._group
         leads_in = group.term if group.leader else -1
         if leads_in == self._led_in:
             return
-        self._led_in, self._is_damaged = leads_in, False
+        self._led_in, self._needs_corrupt_record = leads_in, False
         self.abandon_run()
         self._outcomes.refuse_stale(leads_in)
         if group.leader:
             self._reads.recall()
         self._machine.let_go()
 
-    def _answer(self) -> bool:
-        """Answers committed entries before they are applied, which is left to `apply_answered`. False if it may not:
-        somebody waits to read, to run commands, or to hear of what is written."""
+    def _acknowledge(self) -> bool:
+        """Acknowledges committed entries before they are applied, and leaves applying them to `apply_answered`.
+
+        Returns False if they must be applied first, because reads, commands or an observer depend on the new state.
+        """
         if self._reads or self._machine.db.observer is not None or self._has_commands:
             return False
         group, proposals = self._group, self._outcomes.proposals
-        answered = range(max(group.applied, self._answered) + 1, group.commit + 1)
-        for index in answered:
+        committed = range(max(group.applied, self._acknowledged) + 1, group.commit + 1)
+        for index in committed:
             proposal = proposals.get(index)
             if proposal is None or proposal.term != group.term or proposal.columns is None:
                 return False
-        if answered:
-            self._answered = group.commit
+        if committed:
+            self._acknowledged = group.commit
             group.promise(group.commit)
-            for index in answered:
+            for index in committed:
                 self._outcomes.settle_proposal(proposals[index])
         return True
 
     @property
     def _has_commands(self) -> bool:
-        """Whether anything waits here that has to be run."""
+        """Whether any waiting command needs execution, that is, is not a plain SET."""
         return self._batcher.has_commands or any(not batch.is_plain for batch in self._outcomes.queue)
 
     def answer_durable(self) -> None:
-        """On a node without others: answers what its disk has got since `pump`, in the same turn."""
+        """On a shard with one replica, acknowledges the entries synced since `pump`, within the same loop iteration."""
         group = self._group
         if group.leader and not self._is_replicated:
             group.move_commit()
-            if not self._answer():
+            if not self._acknowledge():
                 group.apply_committed()
 
     @property
     def is_suspended(self) -> bool:
-        """Whether a run takes long, and `pump` goes on with it."""
+        """Whether a slow run is suspended. `pump` resumes it."""
         return bool(self._running)
 
     @property
     def is_idle(self) -> bool:
-        """On a node without others: whether nothing waits for another turn."""
+        """Whether this is the shard's only replica and it has no work left for another loop iteration."""
         group = self._group
         if not group.leader or self._is_replicated or group.appending or self._running:
             return False
         if self._batcher.callers or self._outcomes.queue or self._reads:
             return False
-        return group.commit == max(group.applied, self._answered)
+        return group.commit == max(group.applied, self._acknowledged)
 
     def apply_answered(self) -> None:
-        """Applies what was answered, and on a follower what is committed. To be called at the end of the turn, when the
-        answers have left and before another command is run."""
-        answered, self._answered = self._answered, 0
+        """Applies the acknowledged entries, or on a follower the committed ones.
+
+        Call it at the end of the loop iteration, after the replies are sent and before another command is executed.
+        """
+        acknowledged, self._acknowledged = self._acknowledged, 0
         group = self._group
         if not group.leader:
             group.apply_committed()
-        while group.applied < answered:
+        while group.applied < acknowledged:
             group.apply_committed()
-        if answered and (self._batcher.callers or self._outcomes.queue):
+        if acknowledged and (self._batcher.callers or self._outcomes.queue):
             self._wake()
 
     def _may_propose(self) -> bool:
         group = self._group
-        under_way = sum(index > self._answered for index in self._outcomes.proposals)
-        has_room = not group.appending and self._outcomes.have_room(group.term, under_way, self._batcher.size)
-        if not has_room or self._waits():
+        in_flight = sum(index > self._acknowledged for index in self._outcomes.proposals)
+        has_room = not group.appending and self._outcomes.has_room(group.term, in_flight, self._batcher.size)
+        if not has_room or self._holds_batch():
             return False
         return not (self._has_commands or self._reads) or self._may_run
 
     @property
     def _may_run(self) -> bool:
         group = self._group
-        return group.readable and group.applied == group.log.last_index and not self._is_damaged
+        return group.readable and group.applied == group.log.last_index and not self._needs_corrupt_record
 
-    def _waits(self) -> bool:
-        """Whether what was gathered here is left for the next turn."""
-        if not self._pace.holds or self._outcomes.queue or self._batcher.size >= HELD_BYTES_MAX:
+    def _holds_batch(self) -> bool:
+        """Whether the open batch is held back to collect more writes. If so, schedules another loop iteration."""
+        if not self.pace.holds or self._outcomes.queue or self._batcher.size >= HELD_BYTES_MAX:
             return False
         self._wake()
         return True
 
     def _take(self) -> list[ClientBatch]:
-        """The next batches for one entry."""
+        """Removes and returns the batches for the next entry."""
         queue, size, count = self._outcomes.queue, 0, 0
         while count < len(queue) and (size < ENTRY_BYTES_MAX or count == 0):
             size += queue[count].size
@@ -230,7 +237,7 @@ class Leading:
         return batches
 
     def _propose(self) -> None:
-        """Makes an entry of what waits."""
+        """Proposes one entry for the waiting batches and reads."""
         group, batches = self._group, self._take()
         if self._reads:
             batches.insert(0, self._reads.as_batch())
@@ -246,18 +253,18 @@ class Leading:
             self._proposed(index, now_ms, batches, columns, None)
         elif not self._machine.suspender.begin(partial(self._run_and_propose, now_ms, batches)):
             self._running = batches
-            self._tell_at = self._batcher.now() + TELL_AFTER_S
+            self._notify_at = self._batcher.now() + NOTIFY_AFTER_S
             self._group.elections.ask_patience(PATIENCE_S)
             self._state.read_from(self._machine.reader())
             self._on_suspended()
 
     def _on_suspended(self) -> None:
-        """Shows the script that is running now to SCRIPT KILL and FUNCTION STATS; a run may hold several."""
+        """Shows the current script to SCRIPT KILL and FUNCTION STATS; a run may contain several scripts."""
         self._reader.scripts.running = self._machine.scripts.running
         self._wake()
 
     def _is_awaited(self, batch: ClientBatch) -> bool:
-        """Whether plain SETs write a key for which somebody waits: XREADGROUP is to hear that its stream is gone."""
+        """Whether plain SETs overwrite a key that has waiters. XREADGROUP must then learn that its stream is gone."""
         awaited = self._machine.lines.of_key.keys()
         return bool(awaited) and not all(awaited.isdisjoint(run.keys) for run in batch.runs)
 
@@ -269,15 +276,15 @@ class Leading:
         origins += [Origin(node, -number, encode_replies([reply])) for (node, number), reply in result.served]
         try:
             index, columns = _propose_changes(self._group, now_ms, origins, result.changes)
-        except Damaged:  # a string changed in part has to be read whole: in the next run its command meets that
+        except Damaged:  # a patched string had to be read whole; without patches the next run finds the command
             self._machine.discard_run()
             self._machine.db.patches = False
             self._outcomes.queue = batches + self._outcomes.queue
             self._wake()
             return
         self._proposed(index, now_ms, batches, columns, result)
-        if columns is None:  # it goes into the log piece by piece
-            seconds = self._batcher.timeout_s + result.changes.value_bytes / LONG_BYTES_PER_S
+        if columns is None:  # a chunked entry needs more time to replicate
+            seconds = self._batcher.timeout_s + result.changes.value_bytes / TRANSFER_BYTES_PER_S
             self._outcomes.postpone(self._batcher.now() + seconds)
 
     def _proposed(
@@ -289,7 +296,7 @@ class Leading:
         self.proposed += 1
 
     def _resume(self) -> bool:
-        """Goes on with the run that is suspended, and returns whether it has come to its end."""
+        """Resumes the suspended run, and returns whether it has finished."""
         if not self._machine.suspender.resume():
             self._on_suspended()
             return False
@@ -298,7 +305,7 @@ class Leading:
         return True
 
     def tick(self) -> None:
-        """While a run is suspended: whoever waits for it, or behind it, is to be patient, or is refused."""
+        """While a run is suspended, extends the deadlines of waiting batches, or fails queued ones with BUSY."""
         batcher, now = self._batcher, self._batcher.now()
         if not self._running:
             return
@@ -307,22 +314,22 @@ class Leading:
             self._set_busy(Refusal(script.busy(), Growth.NONE))
             self._outcomes.close(batcher)
             self._outcomes.fail_queue(script.busy())
-        batcher.keep_gathering()
+        batcher.restart_timeout()
         self._outcomes.postpone(now + batcher.timeout_s)
-        if now >= self._tell_at:
-            self._tell_at = now + 1
+        if now >= self._notify_at:
+            self._notify_at = now + 1
             self._group.elections.ask_patience(PATIENCE_S)
             for caller in {caller for batch in self._running + self._outcomes.queue for caller in batch.callers}:
                 caller.postpone()
 
     def _end_run(self) -> None:
-        """The shard's machine is read from again."""
+        """Switches reads back to the main state machine after a suspended run."""
         self._running = []
         self._state.read_from(self._machine)
         self._set_busy(None)
 
     def abandon_run(self) -> None:
-        """The run that is suspended is not to go on here: its commands wait again, for whoever leads."""
+        """Abandons the suspended run, if any, and requeues its batches for the next leader."""
         if not self._running:
             return
         batches = self._running
@@ -332,14 +339,16 @@ class Leading:
         self._outcomes.leader_lost(batches)
 
     def _run(self, now_ms: int, batches: list[ClientBatch]) -> Result | None:
-        """Runs the commands of `batches` and gives them their replies; None if a record is damaged: they wait again."""
+        """Executes `batches` and stores their replies. Returns None if a command failed the run; they are then
+        requeued.
+        """
         runs = [run for batch in batches for run in batch.runs]
         body = [memoryview(part) for batch in batches for part in batch.body]
         try:
             admit = RunBudget(batches, self._hooks.backlog).admit
             result = self._machine.run(now_ms, runs, body, may_stop=partial(_may_stop, batches), admit=admit)
-        except DamagedCommand as damaged:
-            self._on_damaged(batches, damaged)
+        except CommandHitCorruption as damaged:
+            self._on_corruption(batches, damaged)
             return None
         except EndedCommand as ended:
             self._refuse(batches, ended.position, ended.reply)
@@ -354,8 +363,8 @@ class Leading:
         for flush in result.script_flushes:
             caller, token = [sink for batch in batches for sink in batch.sinks][flush.position]
             self._hooks.on_script_flush(caller.client_of(token), flush)
-        self._leave_rest(batches, len(result.replies))
-        if self._running:  # it took long, and so may its replies
+        self._requeue_rest(batches, len(result.replies))
+        if self._running:  # the run was slow, so its replies may be large
             sinks, check = [sink for batch in batches for sink in batch.sinks], self._machine.suspender.check
             for position, (caller, token) in enumerate(sinks):
                 result.replies[position] = caller.prepared(token, result.replies[position], check)
@@ -365,8 +374,8 @@ class Leading:
             first += len(batch.sinks)
         return result
 
-    def _leave_rest(self, batches: list[ClientBatch], count: int) -> None:
-        """Only the first `count` commands of `batches` were run: the others wait for the next entry."""
+    def _requeue_rest(self, batches: list[ClientBatch], count: int) -> None:
+        """Requeues all commands of `batches` after the first `count`, which were the only ones executed."""
         if count == sum(len(batch.sinks) for batch in batches):
             return
         at = 0
@@ -378,21 +387,22 @@ class Leading:
         if count < len(batches[at].sinks):
             rest.insert(0, batches[at].cut(count, self._batcher.now() + self._batcher.timeout_s))
         self._outcomes.queue = rest + self._outcomes.queue
-        self._outcomes.postpone(self._batcher.now() + self._batcher.timeout_s)  # there is much to do, and it is done
+        self._outcomes.postpone(self._batcher.now() + self._batcher.timeout_s)  # the shard is making progress
         self._wake()
 
-    def _on_damaged(self, batches: list[ClientBatch], damaged: DamagedCommand) -> None:
-        """Leaves the batches to another replica, which is to lead. If there is none, the command gets an error, and
-        the others are run without it."""
+    def _on_corruption(self, batches: list[ClientBatch], damaged: CommandHitCorruption) -> None:
+        """Handles a command that needs a corrupt record.
+
+        A replicated shard keeps the batches for the next leader. Otherwise the command fails and the others run again.
+        """
         if self._is_replicated:
-            self._is_damaged = True
+            self._needs_corrupt_record = True
             self._outcomes.queue = batches + self._outcomes.queue
         else:
             self._refuse(batches, damaged.position, errors.damaged(str(damaged.damage)))
 
     def _refuse(self, batches: list[ClientBatch], position: int, error: RespError) -> None:
-        """Has the batches run again, with an error in the place of one command. The others may wait as if they had
-        just come."""
+        """Requeues the batches with an error in place of the command at `position`, and restarts their timeouts."""
         for batch in batches:
             batch.deadline = max(batch.deadline, self._batcher.now() + self._batcher.timeout_s)
         replace_command(batches, position, [REFUSED_OP, error.text.encode("utf-8", "surrogateescape")])
@@ -400,7 +410,7 @@ class Leading:
         self._wake()
 
     def _origins(self, batches: list[ClientBatch]) -> list[Origin]:
-        """Tells the nodes that have forwarded some of `batches` their replies, in the entry."""
+        """Returns the request numbers and replies of the forwarded batches, which the entry carries to their nodes."""
         return [
             Origin(batch.origin, batch.request, encode_replies(batch.replies))
             for batch in batches

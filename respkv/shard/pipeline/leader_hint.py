@@ -1,4 +1,4 @@
-"""Which node leads a shard, as far as this one knows, and the log's lines about it."""
+"""Tracks which node leads a shard, as far as this node knows, and logs leader changes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class NoLease:
 
 
 class Leadership:
-    """What this node believes: what its replica says, or else what the nodes that it has asked have said."""
+    """This node's view of a shard's leader. It comes from the local replica, or else from other nodes' responses."""
 
     def __init__(self, shard: Shard, group: Group | None) -> None:
         self.shard = shard.id
@@ -43,7 +43,7 @@ class Leadership:
         return -1 if self._group is None else self._group.term
 
     def leader(self) -> tuple[str, int] | None:
-        """The node that leads, as far as is known here, and its term (-1: not known)."""
+        """Returns the presumed leader and its term (-1 if unknown), or None if the local replica knows no leader."""
         group = self._group
         if group is None:
             return self._hint, -1
@@ -51,7 +51,7 @@ class Leadership:
         return None if leader is None else (leader, group.term)
 
     def leads_in(self, term: int) -> bool:
-        """Whether this node leads in `term` (-1: whichever that is)."""
+        """Whether this node is the leader in `term`. -1 matches any term."""
         group = self._group
         return group is not None and group.leader and term in (-1, group.term)
 
@@ -60,13 +60,15 @@ class Leadership:
         return self._group is not None and self._group.elections.transferred_term == term
 
     def no_leader_at(self, name: str) -> None:
-        """Node `name` cannot be asked, or does not know who leads: a node without a replica tries the next one."""
+        """Notes that node `name` is unreachable or knows no leader. A node without a replica then tries the next
+        replica.
+        """
         if self._group is None and self._hint == name:
             following = self._replicas.index(name) + 1 if name in self._replicas else 0
             self._hint = self._replicas[following % len(self._replicas)]
 
     def refused(self, name: str, leader: tuple[str, int] | None) -> None:
-        """Node `name` does not lead; it says that `leader` (node and term) does."""
+        """Notes that node `name` is not the leader, and has named `leader` (node and term) instead."""
         if leader is None:
             self.no_leader_at(name)
         else:
@@ -74,8 +76,11 @@ class Leadership:
 
 
 class LeaderNews:
-    """Logs whom a replica follows, so that each node's log shows every change of leader; a new leader logs
-    `leader_elected` itself. A leader that is missing for `missed_s` is logged, too; a learner does not notice that."""
+    """Logs the leader that a replica follows, so that every node's log shows each leader change.
+
+    A new leader logs `leader_elected` itself. A voter also logs when it has had no leader for `missed_s`; a learner
+    cannot detect that.
+    """
 
     def __init__(self, node: str, missed_s: float, now: float) -> None:
         self._node = node
@@ -85,7 +90,7 @@ class LeaderNews:
         self._missing = False
 
     def look(self, group: Group, now: float) -> None:
-        """To be called about once a second."""
+        """Logs any change since the last call. Call it about once a second."""
         leader = group.leader_id
         if leader is not None and group.elections.prevotes is None:
             self._seen_at, self._missing = now, False

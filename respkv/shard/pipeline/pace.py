@@ -1,9 +1,9 @@
-"""The pace of a node's entries: writes gather as long as each loop turn brings more.
+"""Delays proposing a batch while each loop iteration brings more writes.
 
-An entry costs the same whatever it holds. Clients that were answered together write again together, while the others'
-writes are being replicated: without a pause there would be two half-full entries in turn for ever. So what has gathered
-waits for a turn that brings nothing new, `PATIENCE_S` at the most. It does not wait if as many writes are there as came
-together lately, but for every `TRUSTED`th time, as they may be one of two halves.
+An entry has a high fixed cost. Clients that were answered together write again together, while the writes of the other
+clients are being replicated. Without a delay the two groups would alternate forever, each in a half-full entry. So a
+batch waits for an iteration that brings nothing new, for at most `PATIENCE_S`. It does not wait if it is already as
+large as recent batches, except after `TRUSTED` such batches in a row, since each may be only one of the two groups.
 """
 
 from __future__ import annotations
@@ -15,27 +15,27 @@ from respkv.raft.clock import Clock
 
 PATIENCE_S: Final = 0.0005
 TRUSTED: Final = 15
-_MORE: Final = 2  # a turn that brings fewer writes brings nothing new
+_NEW_WRITES_MIN: Final = 2  # an iteration that adds fewer writes than this counts as adding none
 
 
 class Pace:
-    """`holds`: whether writes are to gather for another turn."""
+    """Decides for all shards of a node whether open batches wait for another loop iteration (`holds`)."""
 
     def __init__(self, now: Callable[[], float] = Clock.now) -> None:
         self.holds = False
         self._now = now
         self._gathered = 0
-        self._step = 0  # how many came together lately
-        self._in_a_row = 0  # how often they were taken for all that are to come
+        self._usual_size = 0  # the size of recent batches; decays slowly
+        self._in_a_row = 0  # consecutive batches that were released because they had reached that size
         self._until = 0.0
 
     def look(self, gathered: int) -> None:
-        """To be called at the beginning of each turn, with the number of writes that wait to be proposed."""
-        complete = gathered >= self._step > 0 and self._in_a_row < TRUSTED
-        if complete or gathered < self._gathered + _MORE:
+        """Updates `holds`. Call it at the start of each loop iteration with the number of writes in open batches."""
+        complete = gathered >= self._usual_size > 0 and self._in_a_row < TRUSTED
+        if complete or gathered < self._gathered + _NEW_WRITES_MIN:
             self.holds = False
             if gathered:
-                self._step = max(gathered, self._step - (self._step >> 3))
+                self._usual_size = max(gathered, self._usual_size - (self._usual_size >> 3))
                 self._in_a_row = self._in_a_row + 1 if complete else 0
         elif self._gathered:
             self.holds = self._now() < self._until

@@ -1,12 +1,12 @@
-"""Reads of one shard that cannot be answered at once.
+"""Holds the reads of one shard that cannot be answered immediately.
 
-They wait for the lease, for a majority's word that this node still leads (ReadIndex), for the leader's node, or for a
-long value to be read. At its deadline a read gets `-CLUSTERDOWN`.
+A read waits for the lease, for a majority to confirm this node's leadership (ReadIndex), for a remote leader's
+response, or for a large value to be read from disk. At its deadline it gets `-CLUSTERDOWN`.
 
-A read must not see what its client wrote after it. So waiting reads go into the batch that is about to be proposed, and
-a batch that is sent to the leader's node takes along the open reads of its clients.
+A read must not see later writes of its own client. So pending reads join the batch that is about to be proposed, and a
+forwarded batch takes along the pending reads of its clients.
 
-Nor may it see an older state than the read before it. So the leader's node is asked by one message at a time.
+A read must not see an older state than the previous read either. So only one read request is in flight at a time.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from respkv.shard.pipeline.batcher import Batcher, Caller, ClientBatch, Sink, fi
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import Outcomes
 from respkv.shard.pipeline.leader_hint import Leadership
-from respkv.shard.protocol.large_values import hand_out
+from respkv.shard.protocol.large_values import attach_parts
 from respkv.shard.protocol.messages import (
     APPLIED,
     FAILED,
@@ -49,17 +49,17 @@ from respkv.storage.errors import Damaged
 log = structlog.get_logger()
 
 
-READ_PIECES = 4  # of a long value, a MiB each, read per turn
+READ_PIECES = 4  # pieces of a large value, 1 MiB each, that are read per loop iteration
 
 
 @dataclass(slots=True, eq=False)
 class Read:
-    """A read that could not be answered at once."""
+    """A read that could not be answered immediately."""
 
     caller: Caller
     token: int
     args: list[bytes]
-    asked_at: float  # `Clock.now()` when it came
+    asked_at: float  # `Clock.now()` at its arrival
     deadline: float
 
     def answer(self, value: Reply) -> None:
@@ -67,7 +67,7 @@ class Read:
         finish(self.caller)
 
 
-def _put_before(batch: ClientBatch, reads: list[Read]) -> None:
+def _prepend(batch: ClientBatch, reads: list[Read]) -> None:
     sinks: list[Sink] = [(read.caller, read.token) for read in reads]
     ops = Ops([read.args for read in reads])
     batch.runs.insert(0, ops)
@@ -75,24 +75,24 @@ def _put_before(batch: ClientBatch, reads: list[Read]) -> None:
     batch.callers += [read.caller for read in reads]
 
 
-class _Asked(NamedTuple):
-    """What another node was asked in its `term` (-1: whichever that is)."""
+class _InFlight(NamedTuple):
+    """A read request in flight to node `name`, the presumed leader in `term` (-1: any term)."""
 
     request: int
     name: str
     term: int
-    reads: list[Read | None]  # None: nobody waits for this one
+    reads: list[Read | None]  # None for a read that has timed out or moved into a batch
 
 
-class LongReads:
-    """GETs of long values that are being read, one after the other, a few pieces at a time.
+class LargeReads:
+    """Serves GETs of large values one after the other, a few pieces per loop iteration.
 
     Args:
-        damaged: called with a read whose value turned out to be damaged.
+        on_corruption: called with a read whose value turns out to be corrupt.
     """
 
-    def __init__(self, damaged: Callable[[Read, Damaged], None]) -> None:
-        self._damaged = damaged
+    def __init__(self, on_corruption: Callable[[Read, Damaged], None]) -> None:
+        self._on_corruption = on_corruption
         self._reads: deque[tuple[Read, LongRead]] = deque()
         self._pieces: Iterator[bytes] = iter(())
         self._parts: list[bytes] = []
@@ -106,7 +106,7 @@ class LongReads:
         self._reads.append((read, value))
 
     def advance(self) -> None:
-        """Reads the next pieces, and answers the GET when it has all of them."""
+        """Reads the next pieces of the current value, and answers its GET once it is complete."""
         read, value = self._reads[0]
         damage: Damaged | None = None
         try:
@@ -120,13 +120,13 @@ class LongReads:
         if self._reads:
             self._pieces = iter(self._reads[0][1])
         if damage is not None:
-            self._damaged(read, damage)
+            self._on_corruption(read, damage)
         else:
             read.answer(LongBulk(value.value_bytes, parts))
 
 
 class Reads:
-    """The waiting reads of `proposer`'s shard."""
+    """The pending reads of one shard. `waiting` has those not sent anywhere, `asked` the request in flight."""
 
     def __init__(
         self,
@@ -140,7 +140,7 @@ class Reads:
         wake: Callable[[], None],
     ) -> None:
         self.waiting: list[Read] = []
-        self.asked: _Asked | None = None
+        self.asked: _InFlight | None = None
         self._batcher = batcher
         self._outcomes = outcomes
         self._leadership = leadership
@@ -148,16 +148,16 @@ class Reads:
         self._hooks = hooks
         self._send = send
         self._wake = wake
-        self._long = LongReads(self._leave_to_others)
+        self._long = LargeReads(self._on_corruption)
         self._asked_at = float("-inf")
 
     def __bool__(self) -> bool:
         return bool(self.waiting)
 
-    # -- in
+    # -- submitting reads
 
     def add(self, caller: Caller, token: int, args: list[bytes]) -> None:
-        """A read-only command whose reply goes to `caller.put(token, ...)`, now or later."""
+        """Submits a read-only command. Its reply goes to `caller.put(token, ...)`, immediately or later."""
         machine = self._state.reader
         if self.waiting or machine is None or not self._leadership.has_lease:
             self.wait(caller, token, args)
@@ -171,18 +171,18 @@ class Reads:
         return Read(caller, token, args, Clock.now(), self._batcher.now() + self._batcher.timeout_s)
 
     def wait(self, caller: Caller, token: int, args: list[bytes]) -> None:
-        """The same for one that cannot be answered now."""
+        """Queues a read-only command that cannot be answered now."""
         caller.pending += 1
         self.waiting.append(self._read(caller, token, args))
         self._wake()
 
     def add_long(self, caller: Caller, token: int, args: list[bytes], value: LongRead) -> None:
-        """The same for a GET whose long value was looked up already."""
+        """Submits a GET whose large value has already been located."""
         caller.pending += 1
         self._start(self._read(caller, token, args), value)
 
     def _answer(self, read: Read, machine: Machine) -> bool:
-        """Answers from the applied state, a long value piece by piece. False if an entry has to answer it."""
+        """Answers a read from the applied state, a large value in pieces. Returns False if it needs the log."""
         try:
             long = machine.long_value(read.args)
             if long is None:
@@ -192,8 +192,8 @@ class Reads:
         except InDoubt:
             return False
         except Damaged as damaged:
-            self._leave_to_others(read, damaged)
-        except OSError as error:  # no descriptor for a long value
+            self._on_corruption(read, damaged)
+        except OSError as error:  # no file descriptor is available for a large value
             read.answer(errors.unreadable(error.strerror or str(error)))
         except Exception:
             log.exception("command_failed", command=read.args[0].decode(errors="replace"))
@@ -205,23 +205,23 @@ class Reads:
         self._long.add(read, value)
         self._wake()
 
-    def _leave_to_others(self, read: Read, damaged: Damaged) -> None:
-        """Has another replica answer what is damaged here."""
+    def _on_corruption(self, read: Read, damaged: Damaged) -> None:
+        """Keeps a read of a corrupt record for another replica to answer, or fails it if there is none."""
         if self._leadership.is_replicated:
             self.waiting.append(read)
         else:
             read.answer(errors.damaged(str(damaged)))
 
-    # -- here
+    # -- serving reads locally
 
     def advance_long(self) -> None:
-        """Reads the next pieces of a long value, if one is being read."""
+        """Reads the next pieces of a large value, if one is being read."""
         if self._long:
             self._long.advance()
             self._wake()
 
     def serve(self, group: Group) -> None:
-        """On the leader: answers what may be answered now, and asks the majority about the rest."""
+        """On the leader, answers the reads that are safe now, and starts a ReadIndex round for the others."""
         machine = self._state.reader
         assert machine is not None
         if not group.readable:
@@ -236,17 +236,17 @@ class Reads:
             if newest > self._asked_at:
                 self._asked_at = Clock.now()
                 group.confirm()
-        for_the_log: list[Read] = []
+        need_log: list[Read] = []
         clients: set[Any] = set()
         for read in ready:
             if (clients and read.caller.client in clients) or not self._answer(read, machine):
                 clients.add(read.caller.client)
-                for_the_log.append(read)
-        if for_the_log:
-            self._outcomes.queue.insert(0, self._batch_of(for_the_log))
+                need_log.append(read)
+        if need_log:
+            self._outcomes.queue.insert(0, self._batch_of(need_log))
 
     def as_batch(self) -> ClientBatch:
-        """All that waits, to be answered by the next entry."""
+        """Removes all waiting reads and returns them as a batch, to be executed with the next entry."""
         reads, self.waiting = self.waiting, []
         return self._batch_of(reads)
 
@@ -254,29 +254,31 @@ class Reads:
         for read in reads:  # later reads of the same connection wait for the batch, too
             read.caller.proposers.append(self._batcher.owner)
         batch = ClientBatch([], [], [], self._batcher.ok, min(read.deadline for read in reads), 0)
-        _put_before(batch, reads)
+        _prepend(batch, reads)
         return batch
 
     def join_those_of(self, batch: ClientBatch) -> None:
-        """Moves the open reads of its clients into `batch`, before its writes."""
+        """Moves the pending reads of the batch's clients into `batch`, ahead of its writes."""
         asked: list[Read | None] = self.asked.reads if self.asked is not None else []
         if not self.waiting and not asked:
             return
         clients = {caller.client for caller in batch.callers}
         moved: list[Read] = []
-        for place, read in enumerate(asked):
+        for index, read in enumerate(asked):
             if read is not None and read.caller.client in clients:
                 moved.append(read)
-                asked[place] = None
+                asked[index] = None
         moved += [read for read in self.waiting if read.caller.client in clients]
         self.waiting = [read for read in self.waiting if read.caller.client not in clients]
         if moved:
-            _put_before(batch, moved)
+            _prepend(batch, moved)
 
-    # -- from the leader's node
+    # -- forwarding reads
 
     def forward(self, name: str, term: int, request: int) -> bool:
-        """Asks node `name`, if it has answered what it was asked before. False if there is no link to it."""
+        """Sends the waiting reads to node `name`, unless a request to it is in flight. Returns False if there is no
+        link.
+        """
         if self.asked is not None:
             if (self.asked.name, self.asked.term) == (name, term):
                 return True
@@ -288,11 +290,11 @@ class Reads:
         if not self._send(name, message.wire()):
             return False
         self.waiting = deferred
-        self.asked = _Asked(request, name, term, list(reads))
+        self.asked = _InFlight(request, name, term, list(reads))
         return True
 
     def _split_congested(self) -> tuple[list[Read], list[Read]]:
-        """The waiting reads that may be forwarded, and those that wait until their client has read earlier replies."""
+        """Splits the waiting reads into those to forward and those whose client must first consume earlier replies."""
         reads = self.waiting
         congested = set(filter(self._hooks.backlog.is_congested, {read.caller.client for read in reads}))
         if not congested:
@@ -302,11 +304,11 @@ class Reads:
             read.deadline = max(read.deadline, self._batcher.now() + self._batcher.timeout_s)
         return [read for read in reads if read.caller.client not in congested], deferred
 
-    def on_done(self, response: ReadResponse) -> None:
+    def on_response(self, response: ReadResponse) -> None:
         """Handles the leader's response. Raises BadMessage, without changing anything, if it is invalid."""
         request, status, content = response.request, response.status, response.content
         if response.parts:
-            hand_out(content, response.parts)
+            attach_parts(content, response.parts)
         if self.asked is None or self.asked.request != request:
             return
         name, reads = self.asked.name, self.asked.reads
@@ -317,43 +319,43 @@ class Reads:
             self._wake()
         if status == REFUSED:
             self._leadership.refused(name, content)
-            self._ask_again(reads)
+            self._requeue(reads)
             return
         if status == FAILED:
             content = [content] * len(reads)
         for read, value in zip(reads, content, strict=False):
             if read is not None:
                 read.answer(value)
-        if len(content) < len(reads):  # all at once would have been too much
-            self._ask_again(reads[len(content) :])
+        if len(content) < len(reads):  # the leader limited the size of its response
+            self._requeue(reads[len(content) :])
 
-    def _ask_again(self, reads: list[Read | None]) -> None:
+    def _requeue(self, reads: list[Read | None]) -> None:
         self.waiting = [read for read in reads if read is not None] + self.waiting
         self._wake()
 
-    def on_later(self, delayed: Delayed) -> None:
-        """A value of this size is on its way."""
+    def on_delayed(self, delayed: Delayed) -> None:
+        """Extends the deadlines of the forwarded reads while a large value is being transferred."""
         if self.asked is not None and self.asked.request == delayed.request:
             for read in filter(None, self.asked.reads):
                 read.deadline = self._batcher.later(read.deadline, delayed.value_bytes)
 
     def link_lost(self, peer: str) -> None:
-        """What node `peer` was asked is asked again."""
+        """Requeues the reads that were sent to `peer`, whose link has broken."""
         if self.asked is not None and self.asked.name == peer:
             self.recall()
 
     def recall(self) -> None:
-        """Another node leads, or the link is gone: what was asked waits to be asked again."""
+        """Requeues the forwarded reads after a leader change or a broken link. Scripts fail instead."""
         if self.asked is not None:
             reads, self.asked = self.asked.reads, None
-            for place, read in enumerate(reads):
-                if read is not None and runs_scripts(read.args):  # it may be what has made the leader hang
+            for index, read in enumerate(reads):
+                if read is not None and runs_scripts(read.args):  # the script may have made the leader hang
                     read.answer(errors.script_lost())
-                    reads[place] = None
-            self._ask_again(reads)
+                    reads[index] = None
+            self._requeue(reads)
 
     def tick(self, now: float) -> None:
-        """Ends reads that have waited too long, and has a new leader asked."""
+        """Fails overdue reads, and requeues forwarded ones if the leader has changed."""
         leader, asked, late = self._leadership.leader(), self.asked, []
         if asked is not None:
             late = [read for read in asked.reads if read is not None and read.deadline <= now]

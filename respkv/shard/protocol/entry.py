@@ -1,17 +1,18 @@
-"""A Raft entry of a shard: the records that its leader's run of commands has written.
+"""The format of a shard's Raft entries, which hold the records that the leader's execution of commands wrote.
 
-One byte 0 and a MessagePack array `[now_ms, origins, writes]`:
+An entry is a zero byte followed by the MessagePack array `[now_ms, origins, writes]`:
 
-- `now_ms`: the shard's time as its leader has stamped it, Unix time in milliseconds.
-- `origins`: the requests of other nodes that it carries out, `[node, request, replies]`. So a node learns from its own
-  log what became of its request, even if the leader is gone. `replies` are encoded by `respkv.cluster.codec`, and empty
-  if they would take more than `REPLIES_BYTES_MAX`.
-- `writes`: records in columns, `[0, buckets, keys, sizes, records, fields]` (`storage.batch.Columns`). Plain SETs
-  are there as the node that read them has encoded them, without fields.
+- `now_ms`: the shard's time as assigned by the leader, in Unix milliseconds.
+- `origins`: the forwarded requests that the entry executes, as `[node, request, replies]`. A node thus learns the
+  outcome of its request from its own log, even if the leader fails. `replies` is encoded by `respkv.cluster.codec`, and
+  is empty if it would exceed `REPLIES_BYTES_MAX`. A negative `request` is the negated number of a blocked client that
+  the entry serves.
+- `writes`: records in columns, as `[0, buckets, keys, sizes, records, fields]` (`storage.batch.Columns`). Plain SETs
+  appear as the receiving node encoded them, without `fields`.
 
-Long records go into the log in pieces before the entry (`respkv.raft.chunking`); its `records` are empty then.
+Large records go into the log in chunks before the entry (`respkv.raft.chunking`), whose `records` is then empty.
 
-Entries of version 0.1.0 hold commands: see `respkv.shard.state.legacy`.
+Entries of version 0.1.0 hold commands instead; see `respkv.shard.protocol.legacy`.
 """
 
 from __future__ import annotations
@@ -29,13 +30,13 @@ from respkv.storage.batch import Columns
 from respkv.storage.record import OVERHEAD_BYTES
 
 FORMAT: Final = 2
-"""Nodes with different formats cannot be replicas of each other."""
+"""The version of the entry format. All replicas of a shard must use the same one."""
 REPLIES_BYTES_MAX: Final = 64 << 10
-_MARK: Final = b"\0\x93"  # of an array of three
+_MARK: Final = b"\0\x93"  # the zero byte, and MessagePack's header for an array of three
 
 
 class Written(msgspec.Struct, array_like=True, tag=0, gc=False):
-    """`Columns` in an entry."""
+    """The wire form of `Columns` in an entry."""
 
     slots: list[Annotated[int, msgspec.Meta(ge=0, lt=BUCKETS)]]
     keys: list[bytes]
@@ -45,7 +46,7 @@ class Written(msgspec.Struct, array_like=True, tag=0, gc=False):
 
 
 class Origin(msgspec.Struct, array_like=True, gc=False):
-    """A request of another node, and its replies."""
+    """A request that another node forwarded, with its encoded replies."""
 
     node: str
     request: int
@@ -63,28 +64,27 @@ _decode = msgspec.msgpack.Decoder(Entry).decode
 
 
 def encode_entry(now_ms: int, origins: Sequence[Origin], writes: Sequence[Any]) -> bytes:
-    """The command for the Raft log. Its first byte marks a regular entry for PySyncObj. `writes`: `Written`, or `Puts`,
-    encoded or not."""
+    """Encodes an entry. `writes` holds `Written` or `Puts`. The zero byte marks a regular entry for PySyncObj."""
     return b"\0" + _encode((now_ms, origins, writes))
 
 
 def is_entry(command: bytes) -> bool:
-    """Whether `command` is an entry, and not of version 0.1.0."""
+    """Whether a Raft command is an entry in the current format, as opposed to that of version 0.1.0."""
     return command.startswith(_MARK)
 
 
 def decode_entry(command: bytes) -> Entry:
-    """The inverse of `encode_entry`. Raises msgspec.DecodeError."""
+    """Decodes the output of `encode_entry`. Raises msgspec.DecodeError."""
     return _decode(memoryview(command)[1:])
 
 
 def written(columns: Columns) -> Written:
-    """The inverse of `columns_of`."""
+    """Converts columns to their wire form."""
     return Written(columns.buckets, columns.keys, columns.sizes, columns.records, list(columns.fields))
 
 
 def columns_of(writes: Sequence[Written | Puts]) -> Columns:
-    """All that an entry writes, for the Bitcask log."""
+    """Concatenates the writes of an entry into the columns that the storage engine appends."""
     if len(writes) == 1:
         only = writes[0]
         return Columns(only.slots, only.keys, only.sizes, only.records, only.fields)
@@ -101,15 +101,15 @@ def columns_of(writes: Sequence[Written | Puts]) -> Columns:
 
 
 def encode_replies(replies: list[Any]) -> bytes:
-    """For `Origin.replies`."""
-    if not replies or size_of(replies) > (1 + ELEMENT_BYTES) * REPLIES_BYTES_MAX:  # an element takes a byte or more
+    """Encodes replies for `Origin.replies`. Returns no bytes if there are no replies or they are too large."""
+    if not replies or size_of(replies) > (1 + ELEMENT_BYTES) * REPLIES_BYTES_MAX:  # an element needs at least a byte
         return b""
     encoded = codec.encode(replies)
     return encoded if len(encoded) <= REPLIES_BYTES_MAX else b""
 
 
 def decode_replies(encoded: bytes, count: int) -> list[Any] | None:
-    """The replies to a request with so many commands; None if they were too long. Raises msgspec.DecodeError."""
+    """Decodes the replies to `count` commands. Returns None if they were too large. Raises msgspec.DecodeError."""
     if not count:
         return []
     return codec.decode(encoded) if encoded else None

@@ -1,7 +1,7 @@
-"""Long values, which are never copied as a whole: a plain SET of `LONG_BYTES` or more becomes a `LongPut` run.
+"""Handles large values without ever copying one as a whole.
 
-The values of all such runs of a batch, in parts, are its *body*. It travels beside the runs, goes into the Raft log and
-the Bitcask log in pieces, and is never put together.
+A plain SET of `LONG_BYTES` or more becomes a `LongPut` run. The values of all such runs in a batch, as a list of parts,
+are the batch's *body*. The body travels next to the runs and is written to the Raft log and to storage piece by piece.
 """
 
 from __future__ import annotations
@@ -23,32 +23,32 @@ Slices = Generator[Callable[[], None], None, None]
 Offload = Callable[[Job, Done], Wait]
 
 LONG_BYTES = 1 << 20
-LONG_READ_BYTES = 4 << 20  # from here on a GET is answered piece by piece
+LONG_READ_BYTES = 4 << 20  # a GET of a value of at least this size is answered in pieces
 
 
 def split_columns(slots: list[int], keys: list[bytes], values: list[bytes]) -> tuple[list[Run], list[bytes]]:
-    """Plain SETs as runs, the long ones by themselves, and their body."""
+    """Converts plain SETs to runs, with a separate run for each large value. Returns the runs and their body."""
     runs: list[Run] = []
     body: list[bytes] = []
     start = 0
     for position, value in enumerate(values):
         if len(value) >= LONG_BYTES:
-            runs += _short(slots[start:position], keys[start:position], values[start:position])
+            runs += _small_puts(slots[start:position], keys[start:position], values[start:position])
             runs.append(LongPut(slots[position], keys[position], len(value)))
             body.append(value)
             start = position + 1
-    return runs + _short(slots[start:], keys[start:], values[start:]), body
+    return runs + _small_puts(slots[start:], keys[start:], values[start:]), body
 
 
-def _short(slots: list[int], keys: list[bytes], values: list[bytes]) -> list[Run]:
+def _small_puts(slots: list[int], keys: list[bytes], values: list[bytes]) -> list[Run]:
     return [Puts(slots, keys, *encode_puts(keys, values))] if keys else []
 
 
 def values_of(runs: Iterable[Run], body: Sequence[memoryview]) -> Iterator[list[memoryview]]:
-    """The parts of each long value, in order. A part never spans two values.
+    """Yields the parts of each large value, in order. A part never spans two values.
 
     Raises:
-        ValueError: the body is not that of the runs.
+        ValueError: the body does not match the runs.
     """
     at = 0
     for run in runs:
@@ -59,14 +59,14 @@ def values_of(runs: Iterable[Run], body: Sequence[memoryview]) -> Iterator[list[
             size += len(body[at])
             at += 1
         if size != run.value_bytes:
-            raise ValueError(f"a long value has {size} bytes, not {run.value_bytes}")
+            raise ValueError(f"a large value has {size} bytes instead of {run.value_bytes}")
         yield list(body[start:at])
     if at != len(body):
         raise ValueError(f"{len(body) - at} parts of a body belong to no value")
 
 
 def in_pieces(columns: Columns, records: list[bytes | LongRecord]) -> tuple[Columns, Body]:
-    """The columns and the body of an entry whose records go into the log in pieces, the short ones first."""
+    """Returns the columns and the body of a chunked entry. Small records come before large ones."""
     order = sorted(range(len(records)), key=lambda at: isinstance(records[at], LongRecord))
     buckets, keys = [columns.buckets[at] for at in order], [columns.keys[at] for at in order]
     sizes, fields = [columns.sizes[at] for at in order], [columns.fields[at] for at in order if columns.fields]
@@ -77,13 +77,13 @@ def in_pieces(columns: Columns, records: list[bytes | LongRecord]) -> tuple[Colu
 
 
 class LongApply:
-    """Applies long entries, one after the other, in slices that run on another thread.
+    """Applies chunked entries one at a time, in slices that run on another thread.
 
     Args:
-        offload: called as `offload(job, done)`: runs the job in some thread, then calls `done(error or None)` here.
-            It returns a function that waits for the end of the job.
-        resume: called when `advance` is to be called again.
-        fatal: called with what a job raised.
+        offload: `offload(job, done)` runs the job on a thread, and then calls `done(error or None)` on the event loop.
+            It returns a function that waits for the job to finish.
+        resume: called when `advance` should be called again.
+        fatal: called with the exception if a job fails.
     """
 
     def __init__(self, offload: Offload, resume: Callable[[], None], fatal: Callable[[BaseException], None]) -> None:
@@ -95,7 +95,7 @@ class LongApply:
         self._wait: Wait
 
     def advance(self, begin: Callable[[], Slices]) -> bool:
-        """Goes on with the entry under way, or with `begin` if there is none. Returns whether it is applied."""
+        """Continues the current entry, or starts one with `begin`. Returns whether the entry is fully applied."""
         slices = self._slices
         if slices is None:
             slices = self._slices = begin()
@@ -111,7 +111,7 @@ class LongApply:
 
     def _done(self, slices: Slices, error: BaseException | None) -> None:
         if slices is not self._slices:
-            return  # dropped meanwhile
+            return  # `drop` was called meanwhile
         self._running = False
         if error is not None:
             self._fatal(error)
@@ -119,7 +119,7 @@ class LongApply:
             self._resume()
 
     def drop(self) -> None:
-        """Ends what is being written: the files are about to be closed."""
+        """Waits for the running slice and abandons the entry, because the files are about to be closed."""
         if self._running:
             self._wait()
         self._slices = None
@@ -127,17 +127,17 @@ class LongApply:
 
 
 def run_here(job: Job, done: Done) -> Wait:
-    """An `Offload` that uses no thread."""
+    """Runs the job synchronously. This is the `Offload` for callers without a worker thread."""
     job()
     done(None)
     return lambda: None
 
 
-def hand_out(values: list[Any], parts: list[bytes]) -> None:
-    """Gives the long values among `values`, which have travelled without them, their parts.
+def attach_parts(values: list[Any], parts: list[bytes]) -> None:
+    """Attaches `parts` to the large values among `values`, which were sent without their bytes.
 
     Raises:
-        BadMessage: a part belongs to two of them.
+        BadMessage: the parts do not line up with the values.
     """
     at = 0
     for value in values:
@@ -148,4 +148,4 @@ def hand_out(values: list[Any], parts: list[bytes]) -> None:
                 size += len(parts[at])
                 at += 1
             if size != value.value_bytes:
-                raise BadMessage("Outcome: a long value and its parts differ")
+                raise BadMessage("Outcome: the parts do not add up to the size of a large value")

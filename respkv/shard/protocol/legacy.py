@@ -13,32 +13,32 @@ import msgspec
 
 from respkv.shard.protocol.runs import BY_OP, LongPut, Ops, Puts
 
-_MARK: Final = b"\x94"  # an array of four
+_MARK: Final = b"\x94"  # MessagePack's header for an array of four
 
 
 class Guarded(Ops, tag=3):
-    """A transaction that watches keys; without any argument if its leader has refused it."""
+    """A transaction that watches keys. It has no arguments if its leader aborted it."""
 
 
-class OldEntry(msgspec.Struct, array_like=True, gc=False):
+class LegacyEntry(msgspec.Struct, array_like=True, gc=False):
     now_ms: int
     seed: int
     origins: list[tuple[str, int, int, int]]
     runs: list[Puts | Ops | LongPut | Guarded]
 
 
-_decode = msgspec.msgpack.Decoder(OldEntry).decode
+_decode = msgspec.msgpack.Decoder(LegacyEntry).decode
 
 
-def decode(content: bytes | memoryview) -> OldEntry:
-    """Raises msgspec.DecodeError."""
+def decode(content: bytes | memoryview) -> LegacyEntry:
+    """Decodes an entry without its leading zero byte. Raises msgspec.DecodeError."""
     entry = _decode(content)
     for run in entry.runs:
-        if isinstance(run, Ops):  # which client that caches has sent them does not matter any more
+        if isinstance(run, Ops):  # drop the CLIENT TRACKING wrapper, which is irrelevant on replay
             run.commands = [args[2:] if args[:1] == [BY_OP] else args for args in run.commands]
     return entry
 
 
-def is_old(content: bytes | memoryview) -> bool:
-    """Whether `content`, an entry behind its first byte or the head of a long one, is of that version."""
+def is_legacy(content: bytes | memoryview) -> bool:
+    """Whether `content` is in the 0.1.0 format. It is an entry without its zero byte, or the head of a chunked one."""
     return content[:1] == _MARK

@@ -153,11 +153,11 @@ def parse(wire: Sequence[Any]) -> Message:
 def _check_outcome(status: int, content: Any) -> None:
     if status == APPLIED:
         if type(content) is not list:
-            raise BadMessage("Outcome: the replies are no list")
+            raise BadMessage("Outcome: the replies are not a list")
         check_replies(content)
     elif status == FAILED:
         if type(content) is not RespError:
-            raise BadMessage("Outcome: the failure is no error")
+            raise BadMessage("Outcome: the failure is not an error reply")
     else:
         try:
             msgspec.convert(content, Hint)
@@ -166,14 +166,14 @@ def _check_outcome(status: int, content: Any) -> None:
 
 
 def _check_parts(values: list[Any], parts: list[bytes]) -> None:
-    """Raises BadMessage unless the parts are those of the long values."""
+    """Raises BadMessage unless `parts` has the total size of the large values among `values`."""
     long = [value for value in values if type(value) is LongBulk]
     if sum(value.value_bytes for value in long) != sum(map(len, parts)) or any(value.parts for value in long):
-        raise BadMessage("Outcome: the parts are not those of the long values")
+        raise BadMessage("Outcome: the parts do not match the large values")
 
 
 def check_replies(replies: Iterable[Any]) -> None:
-    """Raises BadMessage unless each can be written to a client as it is."""
+    """Raises BadMessage unless every reply can be encoded for a client as it is."""
     others = set(map(type, replies)) - _PLAIN_REPLIES
     if not others:
         return
@@ -198,10 +198,10 @@ def check_replies(replies: Iterable[Any]) -> None:
             if len(reply.format) != 3:
                 raise BadMessage("Outcome: a verbatim string without its format")
         elif kind not in _PLAIN_REPLIES:
-            raise BadMessage(f"Outcome: {kind.__name__} is no reply")
+            raise BadMessage(f"Outcome: {kind.__name__} is not a reply type")
 
 
 def require_count(values: Sequence[Any], count: int, least: int | None = None) -> None:
-    """Raises BadMessage unless there are as many replies as commands were sent (or from `least` up to as many)."""
+    """Raises BadMessage unless there are `count` replies, or between `least` and `count` if `least` is given."""
     if not (count if least is None else least) <= len(values) <= count:
         raise BadMessage(f"Outcome: {len(values)} replies to {count} commands")

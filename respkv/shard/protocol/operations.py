@@ -65,7 +65,7 @@ OPERATIONS: Final[dict[bytes, Operation]] = {
         growth=lambda args: growth_of(args[2:]),
     ),
     EXEC_OP: Operation(
-        is_valid=lambda args: transaction.is_possible(args, can_run),
+        is_valid=lambda args: transaction.is_valid(args, can_run),
         is_read=lambda args: transaction.is_read(args, can_read),
         keys=_keys_of_transaction,
         growth=lambda args: max(map(growth_of, transaction_of(args).commands), default=Growth.NONE),
@@ -84,7 +84,7 @@ OPERATIONS: Final[dict[bytes, Operation]] = {
 
 
 def system_op(name: bytes, known: int, record: SystemRecord) -> list[bytes]:
-    """The command that makes `record` of a system record of version `known`."""
+    """Builds the operation that replaces version `known` of the system record `name` with `record`."""
     return [SYSTEM_OP, name, b"%d" % known, b"%d" % record.version, record.content]
 
 
@@ -98,7 +98,7 @@ def growth_of(args: list[bytes]) -> Growth:
 
 
 def can_run(args: list[bytes]) -> bool:
-    """Whether this is a command that a shard runs."""
+    """Whether `args` is a data command with a valid number of arguments, or a valid internal operation."""
     args = command_of(args)[1]
     if not args:
         return False
@@ -110,7 +110,7 @@ def can_run(args: list[bytes]) -> bool:
 
 
 def can_read(args: list[bytes]) -> bool:
-    """Whether this is a command that reads and does not write."""
+    """Whether `args` is a read-only command or operation."""
     args = command_of(args)[1]
     if not args:
         return False
@@ -124,7 +124,7 @@ def can_read(args: list[bytes]) -> bool:
 
 
 def keys_of(args: list[bytes], *, accessed: bool = False) -> Sequence[bytes]:
-    """The stored keys that a command names. `accessed`: only those that count as accessed for LRU and LFU."""
+    """Returns the stored keys that a command names. With `accessed`, only those that count for LRU and LFU."""
     if args[0] in OPERATIONS:
         return OPERATIONS[args[0]].keys(args, accessed)
     try:
@@ -141,17 +141,19 @@ def is_access(spec: Spec) -> bool:
 
 
 @cache
-def looks(spec: Spec) -> bool:
-    """Whether the command may look for keys at all."""
+def does_lookups(spec: Spec) -> bool:
+    """Whether the command may look up keys for reading, which counts as a keyspace hit or miss."""
     reads_sources = any(each.access[0] == "RO" for each in spec.key_specs)
     return spec.is_readonly or bool(spec.subcommands) or reads_sources or spec.name == "bitfield"
 
 
-def looked_for(spec: Spec, args: list[bytes]) -> Sequence[bytes]:
-    """The keys that a command looks for in order to read them, in order, with repetitions: as `keyspace_hits`,
-    `keyspace_misses` and the event `keymiss` have it, those that Redis looks up for reading. Commands that answer with
-    what they replace count that themselves (`Db.read_string`)."""
-    if spec.name == "object":  # its subcommands have the keys; MEMORY looks past all counting
+def lookup_keys(spec: Spec, args: list[bytes]) -> Sequence[bytes]:
+    """Returns the keys that a command looks up for reading, in order and with repetitions.
+
+    These are the keys that Redis counts in `keyspace_hits` and `keyspace_misses` and reports in `keymiss` events.
+    Commands that return the value that they replace count their own lookup (`Db.read_string`).
+    """
+    if spec.name == "object":  # its subcommands declare the keys; MEMORY's lookups are never counted
         return keys_of(args)
     if spec.is_readonly:
         return spec_keys(spec, args)

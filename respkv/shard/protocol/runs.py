@@ -1,10 +1,10 @@
-"""Runs: what clients write to one shard, as it is gathered and as it travels to the leader's node.
+"""The segments of a batch, called runs, as the batcher builds them and as they are forwarded to the leader.
 
-| run       | on the wire                           |                                                           |
-| --------- | ------------------------------------- | --------------------------------------------------------- |
-| `Puts`    | `[0, slots, keys, sizes, records]`    | plain SETs in columns, encoded as the data files hold them |
-| `Ops`     | `[1, [[name, arg...], ...]]`          | other commands                                            |
-| `LongPut` | `[2, slot, key, value_bytes]`         | a plain SET whose value travels beside the runs           |
+| run       | on the wire                        | content                                              |
+| --------- | ---------------------------------- | ---------------------------------------------------- |
+| `Puts`    | `[0, slots, keys, sizes, records]` | plain SETs in columns, encoded as in the data files  |
+| `Ops`     | `[1, [[name, arg...], ...]]`       | other commands                                       |
+| `LongPut` | `[2, slot, key, value_bytes]`      | a plain SET whose large value travels in the body    |
 """
 
 from __future__ import annotations
@@ -18,14 +18,16 @@ from respkv.keyspace.system import BUCKETS, DATABASES_MAX
 from respkv.storage.record import OVERHEAD_BYTES
 
 BY_OP: Final = b"\0by"
-"""`BY_OP, who, command...`: a command of a client that is not in database 0, or that uses CLIENT TRACKING with NOLOOP;
-or a script of one of the cluster view. `who` is a byte with the database's number and `CLUSTERED`, and the client's
-mark or nothing."""
+"""`BY_OP, who, command...` wraps a command with information about its client.
+
+It is used for a database other than 0, for CLIENT TRACKING with NOLOOP, and for scripts in the cluster view. `who` is
+one byte with the database number and the `CLUSTERED` bit, followed by the client's tracking mark, if any.
+"""
 CLUSTERED: Final = 0x80
 
 
 def sent_by(database: int, mark: bytes, args: list[bytes], *, clustered: bool = False) -> list[bytes]:
-    """A client's command as its shard gets it. `clustered`: a script is to keep the rules of Redis Cluster."""
+    """Wraps a client's command in `BY_OP` if necessary. `clustered` makes a script obey the rules of Redis Cluster."""
     number = database | (CLUSTERED if clustered else 0)
     return [BY_OP, bytes((number,)) + mark, *args] if number or mark else args
 
@@ -35,7 +37,7 @@ def database_of(who: bytes) -> int:
 
 
 def command_of(args: list[bytes]) -> tuple[int, list[bytes]]:
-    """The inverse: the number of the database, and the command; that is empty if there is none."""
+    """Removes a `BY_OP` wrapper. Returns the database number and the command (empty if the wrapper is invalid)."""
     if args[0] != BY_OP:
         return 0, args
     if len(args) < 3 or not args[1] or database_of(args[1]) >= DATABASES_MAX:
@@ -43,17 +45,17 @@ def command_of(args: list[bytes]) -> tuple[int, list[bytes]]:
     return database_of(args[1]), args[2:]
 
 
-def sent_alike(sent: list[bytes], args: list[bytes]) -> list[bytes]:
-    """`args` as the client would have sent them that has `sent` this."""
+def wrap_like(sent: list[bytes], args: list[bytes]) -> list[bytes]:
+    """Wraps `args` in the same `BY_OP` wrapper as the command `sent`, if that has one."""
     return [*sent[:2], *args] if sent[0] == BY_OP else args
 
 
 AS_OP: Final = b"\0as"
-"""`AS_OP, user, command...`: a script, or a transaction with some, of a user who may not do everything."""
+"""`AS_OP, user, command...` wraps a script, or a transaction with scripts, of a user with ACL restrictions."""
 
 
 class Puts(msgspec.Struct, array_like=True, tag=0, gc=False):
-    """`SET key value` without options, in columns. `sizes[i]` is the length of the i-th record in `records`."""
+    """Plain SETs (without options) in columns. `sizes[i]` is the length of the i-th record in `records`."""
 
     slots: list[Annotated[int, msgspec.Meta(ge=0, lt=BUCKETS)]]  # checked while decoding, which is cheapest
     keys: list[bytes]
@@ -63,13 +65,13 @@ class Puts(msgspec.Struct, array_like=True, tag=0, gc=False):
 
 
 class Ops(msgspec.Struct, array_like=True, tag=1, gc=False):
-    """Commands in order, reads among them."""
+    """A sequence of commands, which may include reads."""
 
     commands: list[list[bytes]]
 
 
 class LongPut(msgspec.Struct, array_like=True, tag=2, gc=False):
-    """`SET key value` without options; the value is beside the runs."""
+    """A plain SET whose large value travels in the batch's body."""
 
     slot: int
     key: bytes
@@ -83,22 +85,22 @@ _decode = msgspec.msgpack.Decoder(list[Run]).decode
 
 
 def encode_runs(runs: Sequence[Run]) -> bytes:
-    """For the leader's node."""
+    """Encodes runs for forwarding to the leader."""
     return _encode(runs)
 
 
 def decode_runs(data: bytes) -> list[Run]:
-    """The inverse of `encode_runs`. Raises msgspec.DecodeError."""
+    """Decodes the output of `encode_runs`. Raises msgspec.DecodeError."""
     return _decode(data)
 
 
 def count_ops(runs: Iterable[Run]) -> int:
-    """How many commands have replies of their own."""
+    """Counts the commands that get an individual reply, which excludes plain SETs."""
     return sum(len(run.commands) for run in runs if isinstance(run, Ops))
 
 
 def count_commands(runs: Iterable[Run]) -> int:
-    """How many commands clients have sent."""
+    """Counts all client commands, including plain SETs."""
     count = 0
     for run in runs:
         count += len(run.keys) if isinstance(run, Puts) else len(run.commands) if isinstance(run, Ops) else 1

@@ -1,12 +1,12 @@
-"""Transactions as a shard's leader gets them: one operation, whose commands run one after the other.
+"""The internal operations for MULTI/EXEC and WATCH. A transaction reaches the leader as a single operation.
 
-| operation  | arguments                                         | reply                                    |
-| ---------- | ------------------------------------------------- | ---------------------------------------- |
-| `EXEC_OP`  | MessagePack `[watched, commands]` (`Transaction`) | the commands' replies, or a null array   |
-| `WATCH_OP` | keys                                              | for each key its fingerprint and a stamp |
+| operation  | arguments                                         | reply                                       |
+| ---------- | ------------------------------------------------- | ------------------------------------------- |
+| `EXEC_OP`  | MessagePack `[watched, commands]` (`Transaction`) | the commands' replies, or a null array      |
+| `WATCH_OP` | keys                                              | for each key, its fingerprint and a version |
 
-What the commands write is one entry, and nobody reads a state in between. As in Redis, errors of commands are elements
-of the reply, and nothing is undone.
+All writes of a transaction are in one entry, so no read sees an intermediate state. As in Redis, a command's error is
+an element of the reply, and nothing is rolled back.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ WATCH_OP: Final = b"\0watch"
 
 
 class Watched(msgspec.Struct, array_like=True, gc=False, frozen=True):
-    """A key as it was when it was watched: `Db.fingerprint`, and the stamp that its leader gave for it."""
+    """A key's state at the time of WATCH: its `Db.fingerprint`, and in `stamp` the version that the leader issued."""
 
     key: bytes
     fingerprint: bytes
@@ -32,7 +32,7 @@ class Watched(msgspec.Struct, array_like=True, gc=False, frozen=True):
 
 
 class Transaction(msgspec.Struct, array_like=True, gc=False):
-    """What is to be run if the watched keys are as they were. Names of commands are upper case."""
+    """The commands to execute if no watched key has changed. Command names are upper case."""
 
     watched: list[Watched]
     commands: list[list[bytes]]
@@ -43,26 +43,26 @@ _decode = msgspec.msgpack.Decoder(Transaction).decode
 
 
 def exec_args(watched: Sequence[Watched], commands: list[list[bytes]]) -> list[bytes]:
-    """The operation."""
+    """Builds the `EXEC_OP` operation for a transaction."""
     return [EXEC_OP, _encode(Transaction(list(watched), commands))]
 
 
 def transaction_of(args: Sequence[bytes]) -> Transaction:
-    """The transaction in an `EXEC_OP`. Raises msgspec.DecodeError."""
+    """Decodes the transaction in an `EXEC_OP`. Raises msgspec.DecodeError."""
     return _decode(args[1])
 
 
-def is_possible(args: list[bytes], possible: Callable[[list[bytes]], bool]) -> bool:
-    """Whether this `EXEC_OP` can be run, given `possible` for commands."""
+def is_valid(args: list[bytes], is_allowed: Callable[[list[bytes]], bool]) -> bool:
+    """Whether an `EXEC_OP` is well-formed, and holds only client commands that `is_allowed` accepts."""
     if len(args) != 2:
         return False
     try:
         transaction = transaction_of(args)
     except (msgspec.DecodeError, RecursionError):
         return False
-    return all(args and possible(args) and command_of(args)[1][0] in COMMANDS for args in transaction.commands)
+    return all(args and is_allowed(args) and command_of(args)[1][0] in COMMANDS for args in transaction.commands)
 
 
 def is_read(args: list[bytes], readable: Callable[[list[bytes]], bool]) -> bool:
-    """Whether this `EXEC_OP` watches nothing and has only reads, given `readable` for commands."""
-    return is_possible(args, readable) and not transaction_of(args).watched
+    """Whether an `EXEC_OP` watches no keys, and holds only commands that `readable` accepts."""
+    return is_valid(args, readable) and not transaction_of(args).watched

@@ -23,23 +23,24 @@ from respkv.shard.protocol.runs import Ops, Puts, Run, decode_runs
 from respkv.shard.protocol.transaction import EXEC_OP
 from respkv.storage.batch import CLEAR_FIELD
 
-Possible = Callable[[list[bytes]], bool]
+CommandCheck = Callable[[list[bytes]], bool]
 
 
-def check_commands(commands: list[list[bytes]], possible: Possible) -> None:
-    """Raises BadMessage unless the machine can run each."""
+def check_commands(commands: list[list[bytes]], is_allowed: CommandCheck) -> None:
+    """Raises BadMessage unless `is_allowed` accepts every command."""
     for args in commands:
-        if not args or not possible(args):
-            raise BadMessage(f"a command that cannot be: {args[:1]!r:.60} with {len(args)} words")
+        if not args or not is_allowed(args):
+            raise BadMessage(f"invalid command {args[:1]!r:.60} with {len(args)} arguments")
 
 
 def check_append(
-    log: ShardLog, message: Sequence[Any], possible: Possible, decoded: Callable[[int, bytes, Entry], None]
+    log: ShardLog, message: Sequence[Any], is_allowed: CommandCheck, decoded: Callable[[int, bytes, Entry], None]
 ) -> None:
-    """Raises BadMessage for entries that could not be applied here. Calls `decoded(index, command, entry)` for those
-    that it has decoded.
+    """Raises BadMessage if an `APPEND` message holds an entry that could not be applied here.
 
-    An `APPEND` that does not follow what is in the log is left to the group, which refuses it."""
+    Calls `decoded(index, command, entry)` for each entry that it decodes. A message that does not continue the local
+    log is not checked, because the Raft group rejects it.
+    """
     _, _, _, _, prev, prev_term, _, entries = message
     if prev > log.last_index or log.term_at(prev) not in {None, prev_term}:
         return
@@ -51,81 +52,81 @@ def check_append(
             new_from = position
         try:
             if command[0] == 0:
-                entry = _checked_command(command, possible)
+                entry = _checked_command(command, is_allowed)
                 if entry is not None:
                     decoded(index, command, entry)
             elif command[0] == LAST:
                 pieces = pieces_before(log, entries, position, new_from)
                 if pieces is None:
-                    raise BadMessage(f"Append: entry {index} ends a long command that is not there")
-                _check_long(command[LAST_HEAD_BYTES:], pieces, possible)
+                    raise BadMessage(f"Append: entry {index} ends a chunked command whose chunks are missing")
+                _check_long(command[LAST_HEAD_BYTES:], pieces, is_allowed)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise BadMessage(f"Append: entry {index}: {error}") from None
 
 
-def _checked_command(command: bytes, possible: Possible) -> Entry | None:
-    """The decoded entry; None for one of version 0.1.0. Raises BadMessage or ValueError if it cannot be applied."""
+def _checked_command(command: bytes, is_allowed: CommandCheck) -> Entry | None:
+    """Returns the decoded entry, or None for the 0.1.0 format. Raises BadMessage or ValueError if it is invalid."""
     if is_entry(command):
         entry = decode_entry(command)
         _check_writes(entry, sum(len(each.records) for each in entry.writes))
         return entry
-    _check_runs(legacy.decode(memoryview(command)[1:]).runs, possible)
+    _check_runs(legacy.decode(memoryview(command)[1:]).runs, is_allowed)
     return None
 
 
-def _check_long(head: bytes, pieces: list[memoryview], possible: Possible) -> None:
-    """Raises BadMessage or ValueError for a long command that cannot be applied."""
+def _check_long(head: bytes, pieces: list[memoryview], is_allowed: CommandCheck) -> None:
+    """Raises BadMessage or ValueError if a chunked entry is invalid."""
     if not head:
         command = b"".join(pieces)
         if not command:
-            raise BadMessage("Append: a command without a byte")
+            raise BadMessage("Append: an empty command")
         if command[0] == 0:
-            _checked_command(command, possible)
-    elif legacy.is_old(head):
+            _checked_command(command, is_allowed)
+    elif legacy.is_legacy(head):
         runs = legacy.decode(head).runs
         for _ in values_of(runs, pieces):
             pass
-        _check_runs(runs, possible)
+        _check_runs(runs, is_allowed)
     else:
         _check_writes(decode_entry(b"\0" + head), sum(map(len, pieces)))
 
 
 def _check_writes(entry: Entry, records_bytes: int) -> None:
-    """Raises BadMessage for columns that do not belong together."""
+    """Raises BadMessage if the columns of an entry are inconsistent."""
     columns = columns_of(entry.writes)
     count = len(columns.keys)
     if not len(columns.buckets) == len(columns.sizes) == count or len(columns.fields) not in {0, count}:
         raise BadMessage("columns of different lengths")
     clears = columns.fields.count(CLEAR_FIELD)
     if any(client_key(key)[0] < 0 for key in columns.keys[:clears]):
-        raise BadMessage("a clear of what is no database")
+        raise BadMessage("a clear record that does not name a database")
     if sum(columns.sizes) != records_bytes or CLEAR_FIELD in columns.fields[clears:]:
-        raise BadMessage("records that are not those of their columns")
+        raise BadMessage("the records do not match their columns")
 
 
-def checked_runs(encoded: bytes, body: list[bytes], possible: Possible) -> list[Run]:
-    """The runs of a forwarded batch, whose long values are in `body`. Raises BadMessage for what cannot be run."""
+def checked_runs(encoded: bytes, body: list[bytes], is_allowed: CommandCheck) -> list[Run]:
+    """Decodes the runs of a forwarded batch, whose large values are in `body`. Raises BadMessage if invalid."""
     try:
         runs = decode_runs(encoded)
         for _ in values_of(runs, [memoryview(part) for part in body]):
             pass
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise BadMessage(f"Forward: {error}") from None
-    _check_runs(runs, possible)
+    _check_runs(runs, is_allowed)
     return runs
 
 
-def _check_runs(runs: Sequence[Run | legacy.Guarded], possible: Possible) -> None:
+def _check_runs(runs: Sequence[Run | legacy.Guarded], is_allowed: CommandCheck) -> None:
     for run in runs:
         if isinstance(run, Puts):
             _check_puts(run)
         elif type(run) is legacy.Guarded:
             if run.commands != [[EXEC_OP]]:
-                check_commands(run.commands, possible)
+                check_commands(run.commands, is_allowed)
         elif isinstance(run, Ops):
-            check_commands(run.commands, possible)
+            check_commands(run.commands, is_allowed)
         elif not (0 <= run.slot < BUCKETS and run.value_bytes >= 0):
-            raise BadMessage("a long value in a slot, or of a size, that cannot be")
+            raise BadMessage("a large value with an invalid slot or size")
 
 
 def _check_puts(puts: Puts) -> None:

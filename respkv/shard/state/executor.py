@@ -1,7 +1,7 @@
-"""Runs commands: on the leader those of the next entry, anywhere those that read.
+"""Executes commands: on the leader those of the next entry, and on any replica those that only read.
 
-A run gives the replies and the records of commands, and leaves the state as it is. If their entry is not committed, the
-run has not happened.
+A run is one execution of the commands for an entry. It produces replies and records, and leaves the applied state
+unchanged. If its entry is not committed, the run has no effect.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ from respkv.shard.protocol.operations import (
     REFUSED_OP,
     SWEEP_OP,
     SYSTEM_OP,
+    does_lookups,
     keys_of,
-    looked_for,
-    looks,
+    lookup_keys,
 )
 from respkv.shard.protocol.runs import AS_OP, BY_OP, CLUSTERED, LongPut, Ops, Puts, Run, database_of
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, transaction_of
@@ -50,14 +50,14 @@ from respkv.storage.errors import Damaged, StorageError
 log = structlog.get_logger()
 
 LONG_RUN_S: Final = 0.05
-"""The next run takes what is left then, so that heartbeats leave in between."""
+"""A run stops after this long, if it may, so that heartbeats are sent before the remaining commands execute."""
 _NIL_IF_ABSENT: Final = frozenset(("get", "mget"))
 _FLUSHES: Final = frozenset((b"FLUSHALL", b"FLUSHDB"))
 
 
 @dataclass(eq=False)
-class DamagedCommand(Exception):
-    """The command at `position` of a run needs a damaged record: the run has come to nothing."""
+class CommandHitCorruption(Exception):
+    """The command at `position` of a run needs a corrupt record. The run is discarded."""
 
     position: int
     damage: Damaged
@@ -65,8 +65,10 @@ class DamagedCommand(Exception):
 
 @dataclass(eq=False)
 class EndedCommand(Exception):
-    """The server has ended the script that the command at `position` of a run is, or has met a fault of its own in it:
-    the run has come to nothing. `reply` is for its client."""
+    """The command at `position` of a run was aborted by the server or hit a bug. The run is discarded.
+
+    `reply` is the error for the command's client.
+    """
 
     position: int
     reply: RespError
@@ -83,20 +85,20 @@ class ScriptFlush(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Result:
-    """What a run has come to. All but the replies takes effect when its entry is applied."""
+    """The result of a run. Everything except the replies takes effect when the run's entry is applied."""
 
     replies: list[Any] = field(default_factory=list)
     changes: Changes = field(init=False)  # the records for the entry
-    observed: Observed | None = None  # by the shard's `Observer`
-    hits: int = 0  # keys that commands looked for and found
+    observed: Observed | None = None  # the events that the shard's `Observer` collected
+    hits: int = 0  # keyspace hits
     misses: int = 0
     slow: list[tuple[int, list[bytes], float]] = field(default_factory=list)  # (position, command, seconds)
-    served: list[Served] = field(default_factory=list)  # clients that had waited
-    script_flushes: list[ScriptFlush] = field(default_factory=list)  # for the log
+    served: list[Served] = field(default_factory=list)  # the blocked clients that the run served
+    script_flushes: list[ScriptFlush] = field(default_factory=list)  # to be logged
 
 
 class Executor:
-    """Runs commands on the keyspace of `machine`."""
+    """Executes commands and internal operations on one shard's keyspace."""
 
     def __init__(
         self, db: Db, lines: Lines, watches: Watches, settings: MachineSettings, lookups: LookupCounts
@@ -125,7 +127,7 @@ class Executor:
             SWEEP_OP: lambda args, _: remove_orphans(db, args[1:]),
         }
 
-    # -- the commands of an entry
+    # -- executing the commands of an entry
 
     def run(
         self,
@@ -136,15 +138,16 @@ class Executor:
         may_stop: Callable[[int], bool] = lambda _count: False,
         admit: Admit | None = None,
     ) -> Result:
-        """Runs commands on the applied state, as of `now_ms`, and leaves that as it is.
+        """Executes commands against the applied state at the time `now_ms`, without changing that state.
 
-        Once that has taken `LONG_RUN_S` it ends behind any command, the n-th, for which `may_stop(n)` is true.
-        `is_untouched` judges keys that a transaction watches, instead of this leader's stamps. `admit` may
-        refuse large replies (`respkv.shard.state.reply_budget`).
+        Args:
+            is_untouched: checks a transaction's watched keys, in place of this leader's key versions.
+            may_stop: once the run has taken `LONG_RUN_S`, it stops after the n-th command if `may_stop(n)` is true.
+            admit: may refuse large replies (`respkv.shard.state.reply_budget`).
 
         Raises:
-            DamagedCommand: a record is damaged that one of them needs.
-            EndedCommand: one of them was ended. The others can be run without it.
+            CommandHitCorruption: a command needs a corrupt record.
+            EndedCommand: a command was aborted. The others can be executed again without it.
         """
         db, observer, result = self._db, self._db.observer, Result()
         db.now_ms = now_ms
@@ -152,7 +155,7 @@ class Executor:
         self._counts, self._admit = result, admit
         db.begin()
         db.ready.clear()
-        self._lines.take_back()
+        self._lines.roll_back()
         try:
             self._execute(runs, body, result, may_stop)
             result.changes = db.end()  # may be suspended and abandoned, like a command
@@ -172,7 +175,7 @@ class Executor:
         """Undoes what the current or last run changed in memory, because it gets no log entry. Never suspends."""
         self.scripts.let_go()
         self._db.forget_run()
-        self._lines.take_back()
+        self._lines.roll_back()
 
     def _execute(
         self, runs: Iterable[Run], body: Sequence[memoryview], result: Result, may_stop: Callable[[int], bool]
@@ -199,7 +202,7 @@ class Executor:
     def _run_all(
         self, commands: list[list[bytes]], result: Result, until: float, may_stop: Callable[[int], bool]
     ) -> bool:
-        """Whether the run is to end here."""
+        """Executes `commands` and adds their replies to `result`. Returns whether the run stops early."""
         db, context, replies = self._db, self.context, result.replies
         if db.usage is not None and db.usage.lfu:
             db.when_applied(
@@ -232,28 +235,28 @@ class Executor:
                 db.suspender.check()
         return False
 
-    # -- one command
+    # -- executing one command
 
     def run_command(self, args: list[bytes], db: Db | None = None) -> Reply:
-        """The reply of a command, which is run in database 0 if no other is given."""
+        """Executes a command or internal operation in `db`, by default database 0, and returns its reply."""
         spec = COMMANDS.get(args[0])
         db = db or self._db
         if spec is None:
             return self._handlers[args[0]](args, db)
         observer = db.observer
         if spec.name not in _NIL_IF_ABSENT or (observer is not None and observer.wanted & MISS):
-            return self._run_looking(db, spec, args) if looks(spec) else self._call(db, spec, args)
+            return self._run_with_lookups(db, spec, args) if does_lookups(spec) else self._call(db, spec, args)
         reply = self._call(db, spec, args)
         if type(reply) is not RespError:
             self.count_lookups(reply)
         return reply
 
     def run_bounded(self, args: list[bytes], db: Db | None = None) -> Reply:
-        """`run_command` with the reply size limit. Raises `Ended` if a write has to be rolled back."""
+        """Executes a command under the reply size limit. Raises `Ended` if a write has to be rolled back."""
         return bounded(args, self.run_command(args, db))
 
     def count_lookups(self, reply: Reply) -> None:
-        """Counts hits and misses of a command whose reply has None for each key that is absent."""
+        """Counts the hits and misses of a command whose reply has None for each missing key."""
         replies = reply if type(reply) is list else [reply]
         missed = replies.count(None)
         self._counts.misses += missed
@@ -269,9 +272,9 @@ class Executor:
             return refusal.with_traceback(None)
         return reply
 
-    def _run_looking(self, db: Db, spec: Spec, args: list[bytes]) -> Reply:
-        """Runs a command that looks for keys: counts hits and misses, and notes events of misses."""
-        looked, observer = looked_for(spec, args), db.observer
+    def _run_with_lookups(self, db: Db, spec: Spec, args: list[bytes]) -> Reply:
+        """Executes a command that looks up keys, counting its hits and misses and emitting `keymiss` events."""
+        looked, observer = lookup_keys(spec, args), db.observer
         missed = [key for key in looked if not db.exists(key)]
         if observer is not None and (spec.name == "object" or not observer.wanted & MISS):
             observer = None
@@ -279,7 +282,7 @@ class Executor:
             for key in missed:
                 db.notify(MISS, b"keymiss", key)
         reply = self._call(db, spec, args)
-        if type(reply) is RespError:  # it has not looked
+        if type(reply) is RespError:  # a failed command counts no lookups
             if observer is not None and missed:
                 del observer.events[-len(missed) :]
         else:
@@ -297,7 +300,7 @@ class Executor:
             result.script_flushes.append(flush)
         return reply
 
-    # -- operations that no client can name
+    # -- internal operations
 
     def _run_by(self, args: list[bytes], db: Db) -> Reply:
         who, args = args[1], args[2:]
@@ -339,14 +342,17 @@ class Executor:
         return replies
 
     def _is_as_stamped(self, watched: Watched) -> bool:
-        """Whether nobody has written the key since it was watched, and it has not expired."""
+        """Whether a watched key has been neither written nor expired since WATCH."""
         db, key = self._db, watched.key
-        is_unwritten = not db.has_written(key) and self.watches.vouches(watched)
+        is_unwritten = not db.has_written(key) and self.watches.is_current(watched)
         return is_unwritten and db.exists(key) == bool(watched.fingerprint)
 
     def _set_system_record(self, name: bytes, known: bytes, version: bytes, content: bytes) -> Reply:
-        """Compare and set: replaces version `known` by the later `version`, and replies that. If `known` is not the
-        newest, nothing happens, and the reply is the newest `[version, content]`."""
+        """Replaces version `known` of a system record with the later `version` (compare and set), and returns
+        `version`.
+
+        If `known` is not the current version, changes nothing and returns the current `[version, content]`.
+        """
         record = self._db.system_record(name)
         if not int(known) == record.version < int(version):
             return [record.version, record.content]
@@ -356,14 +362,16 @@ class Executor:
 
 @cache
 def _direct() -> dict[bytes, Callable[..., Reply]]:
-    """The functions of commands whose lookups are not counted: they can be called at once."""
-    return {name: spec.fn for name, spec in COMMANDS.items() if spec.kind == "data" and spec.fn and not looks(spec)}
+    """Returns the handlers of the commands that count no lookups, and can therefore be called directly."""
+    return {
+        name: spec.fn for name, spec in COMMANDS.items() if spec.kind == "data" and spec.fn and not does_lookups(spec)
+    }
 
 
-def _failure(fault: BaseException, runs: Iterable[Run], position: int) -> DamagedCommand | EndedCommand | None:
-    """What a run raises for `fault` of the command at `position`; None if it was none of the command's."""
+def _failure(fault: BaseException, runs: Iterable[Run], position: int) -> CommandHitCorruption | EndedCommand | None:
+    """Converts an exception of the command at `position` to the one that the run raises. None if unrelated."""
     if isinstance(fault, Damaged):
-        return DamagedCommand(position, fault)
+        return CommandHitCorruption(position, fault)
     if isinstance(fault, Ended):
         return EndedCommand(position, fault.reply)
     commands = [args for run in runs if isinstance(run, Ops) for args in run.commands]

@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from respkv.shard.protocol.large_values import Slices
-from respkv.shard.protocol.legacy import Guarded, OldEntry, decode
+from respkv.shard.protocol.legacy import Guarded, LegacyEntry, decode
 from respkv.shard.protocol.runs import Run
 from respkv.shard.protocol.transaction import EXEC_OP, Watched
-from respkv.shard.state.executor import DamagedCommand, Result
+from respkv.shard.state.executor import CommandHitCorruption, Result
 from respkv.shard.state.machine import Machine
 
 
 def apply(machine: Machine, index: int, term: int, content: bytes | memoryview) -> None:
-    """Runs the commands of an entry, and appends what they write. Raises `Damaged`."""
+    """Executes the commands of a 0.1.0 entry and appends their records. Raises `Damaged`."""
     entry = decode(content)
     now_ms = max(machine.engine.clock_ms, entry.now_ms)
     result = _run(machine, now_ms, entry)
@@ -25,7 +25,7 @@ def apply(machine: Machine, index: int, term: int, content: bytes | memoryview) 
 
 
 def apply_in_slices(machine: Machine, index: int, term: int, head: bytes, body: Sequence[memoryview]) -> Slices:
-    """The same for a long entry, in slices as `Machine.apply_in_slices`."""
+    """Applies a chunked 0.1.0 entry, yielding jobs as `Machine.apply_in_slices` does."""
     entry = decode(head)
     now_ms = max(machine.engine.clock_ms, entry.now_ms)
     result = _run(machine, now_ms, entry, body)
@@ -33,7 +33,7 @@ def apply_in_slices(machine: Machine, index: int, term: int, head: bytes, body: 
     yield from machine.apply_in_slices(index, term, now_ms, columns, records, result)
 
 
-def _run(machine: Machine, now_ms: int, entry: OldEntry, body: Sequence[memoryview] = ()) -> Result:
+def _run(machine: Machine, now_ms: int, entry: LegacyEntry, body: Sequence[memoryview] = ()) -> Result:
     db = machine.db
 
     def is_untouched(watched: Watched) -> bool:
@@ -44,7 +44,7 @@ def _run(machine: Machine, now_ms: int, entry: OldEntry, body: Sequence[memoryvi
     db.patches, db.ahead_ms = False, 0
     try:
         return machine.run(now_ms, runs, body, is_untouched=is_untouched)
-    except DamagedCommand as damaged:
+    except CommandHitCorruption as damaged:
         raise damaged.damage from None
     finally:
         db.patches, db.ahead_ms = patches, ahead_ms

@@ -1,7 +1,7 @@
-"""Libraries of functions on one shard. The code of each is a record; the leader has in memory what that is compiled to.
+"""The function libraries (FUNCTION LOAD) of one shard. Their code is stored in records and compiled on first use.
 
-A library keeps its local variables between calls as long as its shard has the same leader, unless such variables
-exhaust Lua's memory.
+A library keeps its local variables between calls while its shard has the same leader, unless those variables exhaust
+Lua's memory.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 LOAD_S: Final = 0.2
 BYTES_MAX: Final = 16 << 20
-"""The code of all libraries of a shard."""
+"""The limit on the total code size of a shard's libraries."""
 
 
 class Library(NamedTuple):
@@ -32,7 +32,7 @@ class Library(NamedTuple):
 
 
 def _name_of(code: bytes) -> bytes:
-    """As the first line of a library tells it. Raises RespError."""
+    """Returns the library name from the first line of its code. Raises RespError if that line is invalid."""
     header = split_header(code)
     if header is None:
         raise errors.generic("Missing library metadata")
@@ -54,43 +54,43 @@ def _name_of(code: bytes) -> bytes:
 
 
 class Libraries:
-    """Those of the shard of `db`."""
+    """Loads, stores and caches the function libraries of the shard that `db` belongs to."""
 
     def __init__(self, db: Db) -> None:
         self._db = db
         self._engine: Engine | None = None
-        self._compiled: dict[bytes, Library] = {}  # by code, those in use and earlier ones
-        self._by_name: dict[bytes, Library] | None = None  # None: the records will tell
-        self._functions: dict[bytes, Function] = {}  # of all of them
+        self._compiled: dict[bytes, Library] = {}  # by code; survives a reload from the records
+        self._by_name: dict[bytes, Library] | None = None  # None: reload from the records
+        self._functions: dict[bytes, Function] = {}  # of all libraries
 
     @property
     def by_name(self) -> dict[bytes, Library]:
-        if self._engine is not None and self._engine.is_exhausted:  # by local variables, which are reset
+        if self._engine is not None and self._engine.is_exhausted:  # resets the local variables that exhausted it
             self._engine, self._by_name, self._compiled = None, None, {}
         if self._by_name is None:
             keys = self._db.system_keys(library_key(b""))
             libraries = [self._compile(self._db.system_value(key) or b"") for key in sorted(keys)]
-            self._know({library.name: library for library in libraries})
+            self._cache({library.name: library for library in libraries})
         return self._by_name or {}
 
     @property
     def functions(self) -> dict[bytes, Function]:
-        """Of all libraries, by lower-case name."""
+        """The functions of all libraries, by lower-case name."""
         _ = self.by_name
         return self._functions
 
     @property
     def function_count(self) -> int:
-        """Of those that were needed here."""
+        """The number of functions compiled on this node."""
         return len(self._functions)
 
-    def _know(self, libraries: dict[bytes, Library]) -> None:
+    def _cache(self, libraries: dict[bytes, Library]) -> None:
         self._by_name = libraries
         self._compiled = {library.code: library for library in libraries.values()}
         self._functions = {name: each for library in libraries.values() for name, each in library.functions.items()}
 
     def let_go(self) -> None:
-        """As `Scripts.let_go`."""
+        """Invalidates the cache after a discarded run or a leader change, when the records may differ from it."""
         self._by_name = None
 
     @property
@@ -102,7 +102,7 @@ class Libraries:
         return self._engine
 
     def _compile(self, code: bytes) -> Library:
-        """Raises RespError."""
+        """Compiles a library, or returns it from the cache. Raises RespError if the code is invalid."""
         known = self._compiled.get(code)
         if known is not None:
             return known
@@ -111,7 +111,7 @@ class Libraries:
         return Library(name, code, self.engine.load(header.code, LOAD_S))
 
     def load(self, code: bytes, *, replace: bool) -> bytes:
-        """Returns the name of the library. Raises RespError."""
+        """Implements FUNCTION LOAD, and returns the library's name. Raises RespError."""
         name = _name_of(code)
         if name in self.by_name and not replace:
             raise errors.generic(f"Library '{name.decode()}' already exists")
@@ -119,20 +119,20 @@ class Libraries:
         return name
 
     def delete(self, name: bytes) -> None:
-        """Raises RespError."""
+        """Implements FUNCTION DELETE. Raises RespError if the library does not exist."""
         if name not in self.by_name:
             raise errors.generic("Library not found")
-        self._use({other: library for other, library in self.by_name.items() if other != name})
+        self._store({other: library for other, library in self.by_name.items() if other != name})
 
     def flush(self) -> None:
-        self._use({})
+        self._store({})
         self._engine = None
 
     def dump(self) -> bytes:
         return dump_libraries(library.code for library in self.by_name.values())
 
     def restore(self, payload: bytes, policy: bytes) -> None:
-        """`policy`: `flush`, `append` or `replace`. Raises RespError."""
+        """Implements FUNCTION RESTORE with the policy `flush`, `append` or `replace`. Raises RespError."""
         try:
             codes = load_libraries(payload, BYTES_MAX)
         except BadChecksum:
@@ -148,7 +148,7 @@ class Libraries:
         self._add(codes, kept)
 
     def _add(self, codes: Iterable[bytes], kept: dict[bytes, Library]) -> None:
-        """Adds new libraries to those that are kept. Raises RespError."""
+        """Stores new libraries along with `kept`. Raises RespError for a duplicate function or too much code."""
         names = {name for library in kept.values() for name in library.functions}
         found = dict(kept)
         for code in codes:
@@ -160,14 +160,14 @@ class Libraries:
             found[library.name] = library
         if sum(len(library.code) for library in found.values()) > BYTES_MAX:
             raise RespError(f"ERR all libraries together may have {BYTES_MAX} bytes")
-        self._use(found)
+        self._store(found)
 
-    def _use(self, libraries: dict[bytes, Library]) -> None:
-        """From now on there are these."""
+    def _store(self, libraries: dict[bytes, Library]) -> None:
+        """Replaces the shard's libraries with `libraries`, writing only the records that change."""
         before = self.by_name
         for name in before.keys() - libraries.keys():
             self._db.written.delete(library_key(name))
         for name, library in libraries.items():
             if name not in before or before[name].code != library.code:
                 self._db.written.put(library_key(name), library.code, TYPE)
-        self._know(libraries)
+        self._cache(libraries)

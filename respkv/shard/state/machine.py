@@ -1,9 +1,8 @@
-"""The state machine of one shard: the leader runs commands, every replica appends what they wrote.
+"""The state machine of one shard. The leader executes commands, and every replica appends the records they wrote.
 
-- `run`, on the leader: see `respkv.shard.state.executor`.
-- `apply`, on every replica: appends the records of a committed entry, in the order of the log. What escapes it is fatal
-  to the node.
-- `read` and `answer`: serve a command from the applied state. Whether that is the newest is for the caller to know.
+- `run` executes commands on the leader; see `respkv.shard.state.executor`.
+- `apply` appends the records of a committed entry, in log order. Any exception from it is fatal to the node.
+- `read` and `answer` serve a command from the applied state. The caller must ensure that this state is current.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ _NEVER: Final = float("inf")
 
 
 class Machine:
-    """Applies entries to a shard's keyspace, and reads from it. `clock_ms` is the time of day."""
+    """Applies entries to a shard's keyspace and serves reads from it. `clock_ms` returns the time of day."""
 
     can_run, can_read = staticmethod(operations.can_run), staticmethod(operations.can_read)
 
@@ -66,7 +65,7 @@ class Machine:
         self.db.awaited = self.lines.of_key
         self.time = ShardTime(engine, clock_ms)
         self._clock_ms = clock_ms
-        self._read_at = _NEVER  # `now` of the last `answer`
+        self._read_at = _NEVER  # the `now` for which `db.now_ms` was last set
         self._executor = executor = Executor(self.db, self.lines, self.watches, self.settings, self.lookups)
         self._context, self.scripts = executor.context, executor.scripts
         self.run, self.count_lookups = executor.run, executor.count_lookups
@@ -90,20 +89,20 @@ class Machine:
         return self.engine.applied
 
     def stamp_ms(self) -> int:
-        """The time that the leader gives to the next entry."""
+        """Returns the timestamp that the leader gives to the next entry."""
         return self.time.now_ms()
 
     def tick(self) -> None:
-        """To be called every few tens of milliseconds."""
+        """Updates the shard's clock. Call it every few tens of milliseconds."""
         self.time.look()
         self.db.ahead_ms = self.time.ahead_ms()
 
-    # -- on every replica
+    # -- applying entries
 
     def apply(self, index: int, term: int, now_ms: int, columns: Columns, result: Result | None = None) -> None:
-        """Appends what entry `index` holds, as of `now_ms` or of the latest time that there was.
+        """Appends the records of entry `index`, at the time `now_ms` or the latest applied time if that is later.
 
-        `result`: this node has run its commands, as the leader of `term`.
+        `result` is given if this node executed the entry's commands, as the leader of `term`.
         """
         now_ms = max(self.engine.clock_ms, now_ms)
         self._announce(now_ms, columns, result)
@@ -119,7 +118,9 @@ class Machine:
         body: Iterable[bytes | memoryview | LongRecord],
         result: Result | None = None,
     ) -> Slices:
-        """The same for records in `body`: yields what is to be run, in any thread, before it is resumed."""
+        """Applies a chunked entry whose records are in `body`. Each yielded job must run, on any thread, before
+        resuming.
+        """
         now_ms = max(self.engine.clock_ms, now_ms)
         self._announce(now_ms, columns, result)
         yield from self.engine.append_in_slices(index, term, now_ms, columns, body)
@@ -127,12 +128,12 @@ class Machine:
         self._applied(term, columns, result)
 
     def apply_nothing(self, index: int, term: int) -> None:
-        """Applies a leader's first entry, which is empty."""
+        """Applies the empty entry with which a leader starts its term."""
         self.db.forget_run()
         self.engine.append(index, term, self.engine.clock_ms, Columns([], [], [], b""))
 
     def let_go(self) -> None:
-        """This node does not lead any more, or in another term: what it knew as the leader is void."""
+        """Discards the leader's in-memory state, after this node's role or term has changed."""
         self.watches.clear()
         self.lines.clear()
         self.scripts.let_go()
@@ -140,12 +141,12 @@ class Machine:
         self.db.forget_run()
 
     def _forget_names(self) -> None:
-        """Others may have made large collections."""
+        """Restarts the search for orphaned records, because another leader may have created large collections."""
         new_names = self.db.pages.new_names = set()
         self.orphans = Orphans(self.engine, new_names)
 
     def _announce(self, now_ms: int, columns: Columns, result: Result | None) -> None:
-        """Tells the observer what is about to be applied."""
+        """Notifies the observer of the changes that are about to be applied."""
         observer = self.db.observer
         if observer is None:
             return
@@ -167,7 +168,7 @@ class Machine:
             self.watches.applied(columns.keys, None if result is None else result.changes)
         if columns.fields and RECORDS_BUCKET in columns.buckets:
             if result is None:
-                self.scripts.let_go()  # another leader has changed some
+                self.scripts.let_go()  # another leader may have changed scripts or libraries
             for bucket, key in zip(columns.buckets, columns.keys, strict=True):
                 if bucket == RECORDS_BUCKET and not key.startswith(RESERVED):
                     self.settings.on_system(name_of(key), self.db.system_record(name_of(key)))
@@ -177,10 +178,10 @@ class Machine:
     # -- reading
 
     def read(self, args: list[bytes], *, stale: bool = False) -> Reply:
-        """The reply of a read-only command.
+        """Executes a read-only command and returns its reply.
 
         Raises:
-            InDoubt: an entry has to answer it. If the reply may be `stale`, an expired key is no reason for that.
+            InDoubt: the command must go through the log. With `stale`, an expired key does not cause this.
         """
         db = self.db
         db.now_ms = self.time.now_ms()
@@ -202,12 +203,13 @@ class Machine:
         return reply
 
     def answer(self, spec: Spec, args: list[bytes], keys: Sequence[bytes], now: float) -> Reply:
-        """`read` for a command whose `spec` and `keys` are known, while nobody wants events of misses. Those with the
-        same `now` (`Clock`) are answered as of the same time.
+        """Executes a read whose `spec` and `keys` are known. This fast path emits no `keymiss` events.
+
+        Calls with the same `now` (from `Clock`) see the same shard time.
 
         Raises:
-            InDoubt: as `read`.
-            RespError: the command is refused.
+            InDoubt: the command must go through the log.
+            RespError: the command failed.
         """
         db = self.db
         self._read_as_of(now)
@@ -230,8 +232,7 @@ class Machine:
         return reply
 
     def live_value(self, held: tuple[int, bytes], now: float) -> bytes | Literal[False]:
-        """The value of a string that expires (`respkv.storage.cache`); False if it may have done so. `now` is as for
-        `answer`."""
+        """Returns the value of a cached `(expire_ms, value)`, or False if it may have expired at `now`."""
         self._read_as_of(now)
         return held[1] if held[0] > self.db.now_ms else False
 
@@ -246,7 +247,7 @@ class Machine:
             self.db.now_ms = self.time.now_ms()
 
     def _count(self, keys: Sequence[bytes], reply: Reply) -> None:
-        """Counts hits and misses of another read. Often the reply shows that all keys are there."""
+        """Counts the hits and misses of a read other than MGET. The reply often proves that all keys exist."""
         if (type(reply) is int and reply >= len(keys)) or (type(reply) is bytes and reply):
             self.lookups.hits += len(keys)
             return
@@ -259,15 +260,14 @@ class Machine:
             self.db.require_certainty(key)
 
     def is_as_watched(self, watched: Watched, *, vouch: bool) -> bool:
-        """Whether a key is what it was when it was watched. `vouch`: and has not been written since, as the leader
-        knows."""
+        """Whether a key has the fingerprint that it had at WATCH. `vouch` also checks its version on the leader."""
         self.db.now_ms = self.time.now_ms()
-        if vouch and not self.watches.vouches(watched):
+        if vouch and not self.watches.is_current(watched):
             return False
         return self.db.fingerprint(watched.key) == watched.fingerprint
 
     def long_value(self, args: list[bytes]) -> LongRead | None:
-        """The value for a GET, to be read piece by piece; None if it is not that long, or for another command."""
+        """Opens the value of a GET for reading in pieces. Returns None for a small value or another command."""
         database, args = command_of(args)
         if len(args) != 2 or COMMANDS.get(args[0]) is not COMMANDS[b"GET"]:
             return None
@@ -282,5 +282,5 @@ class Machine:
         return found
 
     def due(self, limit: int) -> list[bytes]:
-        """Keys whose expiry has passed, for the leader to propose their removal."""
+        """Returns up to `limit` expired keys, for the leader to propose their removal."""
         return self.db.deadlines.due(self.time.now_ms(), limit)

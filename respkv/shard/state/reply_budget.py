@@ -1,7 +1,7 @@
 """Enforces the reply size limit (`respkv.reply_limit`) on commands that a shard executes.
 
-A refused command is not applied. A read simply gets an error for its reply. For anything that may have written (a pop,
-a transaction, a script) `Ended` is raised: the leader discards the run, and executes the batch again with the error in
+A refused command is not applied. A read gets an error as its reply. For anything that may have written (a pop, a
+transaction, a script) `Ended` is raised: the leader discards the run, and executes the batch again with the error in
 place of that command.
 """
 
@@ -15,11 +15,11 @@ from respkv.scripting import Ended
 from respkv.shard.protocol.operations import can_read
 
 Admit = Callable[[int, int], bool]
-"""Whether the command at a position of the run may have a large reply of the given size."""
+"""Takes a command's position in the run and the size of its large reply, and returns whether the reply is allowed."""
 
 
 def bounded(args: list[bytes], reply: Reply, admit: Admit | None = None, position: int = 0) -> Reply:
-    """The reply of the command `args`, or an error if it is too large or not admitted.
+    """Returns the reply to `args`, or an error if the reply is too large or not admitted.
 
     Raises:
         Ended: the reply is refused, and the command may have written.
@@ -39,7 +39,7 @@ def bounded(args: list[bytes], reply: Reply, admit: Admit | None = None, positio
 
 
 def _refuse(args: list[bytes], error: RespError) -> RespError:
-    error.is_oversize = False  # it is handled here: a script that returns this error keeps what it has written
+    error.is_oversize = False  # handled here: a script that returns this error keeps its writes
     if not can_read(args):
         raise Ended(error)
     return error

@@ -1,4 +1,4 @@
-"""What a script calls: which commands it may run, on which keys, and what becomes of their errors."""
+"""Implements `redis.call`: checks which commands and keys a script may use, executes them, and reports their errors."""
 
 from __future__ import annotations
 
@@ -21,39 +21,39 @@ from respkv.shard.state.refusal import Refusal
 
 
 class Surroundings(Protocol):
-    """What scripts need of the server around their shard."""
+    """The server functions that scripts need beyond their own shard."""
 
     @property
     def renamed(self) -> Mapping[bytes, bytes]:
-        """`rename-command`: the original command for each lower-case name; empty if the name is disabled."""
+        """Maps each lower-case name set by `rename-command` to the original command, or to b"" if it is disabled."""
 
     def has(self, keys: Sequence[bytes]) -> bool:
-        """Whether all of them are on this shard."""
+        """Whether all of `keys` belong to this shard."""
 
     def denial(self, user: bytes | None, spec: Spec, args: list[bytes]) -> RespError | None:
-        """Why the user may not run this in a script, if so. None may do everything that is possible here."""
+        """Returns the error if `user` may not call this command from a script. None is an unrestricted user."""
 
     def permits(self, args: list[bytes]) -> bool:
-        """Whether scripts may call this though the command is not for them."""
+        """Whether scripts may call this command although it has the `noscript` flag."""
 
     def has_one_database(self) -> bool:
-        """Whether there is only database 0 in the cluster view."""
+        """Whether the cluster view offers only database 0."""
 
     def tell_shards(self, body: bytes) -> None:
-        """The other shards are to know a script, too."""
+        """Loads a script on all other shards."""
 
     def run(self, spec: Spec, args: list[bytes], when_applied: Callable[[Callable[[], None]], None]) -> Reply:
-        """Runs a command about the server. What others are to notice goes to `when_applied`. Raises RespError."""
+        """Executes a server command, deferring its visible effects with `when_applied`. Raises RespError."""
 
     def called(self, spec: Spec, args: list[bytes], database: int, seconds: float) -> None:
-        """A script has called this, and it took so long."""
+        """Records a command that a script called, and its duration."""
 
     def failed(self, spec: Spec | None, error: RespError, *, ran: bool) -> None:
-        """The call of a script ended in an error; `ran`: `called` was told of it. `spec` is None if there is none."""
+        """Records a failed call. `ran` means that `called` has recorded it too. `spec` is None if unknown."""
 
 
-class Alone:
-    """Where there is no server."""
+class NoServer:
+    """The `Surroundings` of a state machine that runs without a server, as in tests and offline tools."""
 
     @property
     def renamed(self) -> Mapping[bytes, bytes]:
@@ -72,28 +72,28 @@ class Alone:
         return True
 
     def tell_shards(self, body: bytes) -> None:
-        """There are no others."""
+        """Does nothing, because there are no other shards."""
 
     def run(self, spec: Spec, args: list[bytes], when_applied: Callable[[Callable[[], None]], None]) -> Reply:
         raise _not_allowed()
 
     def called(self, spec: Spec, args: list[bytes], database: int, seconds: float) -> None:
-        """Nobody wants to know."""
+        """Does nothing, because there are no statistics."""
 
     def failed(self, spec: Spec | None, error: RespError, *, ran: bool) -> None:
-        """The same."""
+        """Does nothing, because there are no statistics."""
 
 
 def _time(_args: list[bytes]) -> Reply:
     return [b"%d" % part for part in divmod(time.time_ns() // 1000, 1_000_000)]
 
 
-_HERE: Final[dict[str, Callable[[list[bytes]], Reply]]] = {
+_BUILT_IN: Final[dict[str, Callable[[list[bytes]], Reply]]] = {
     "time": _time,
     "echo": lambda args: args[1],
     "ping": lambda args: args[1] if len(args) > 1 else PONG,
 }
-"""Commands about the server that need none."""
+"""The server commands that can be answered without a server."""
 
 
 def _not_allowed() -> RespError:
@@ -105,8 +105,10 @@ def _not_local() -> RespError:
 
 
 class Running:
-    """The script that the shard is running. Others can ask for it, and kill it, while it is suspended. That does not
-    happen to reads outside of a run."""
+    """Describes a running script. While its run is suspended, other clients can inspect and kill it.
+
+    A script that is served as a read, outside a run, is never suspended.
+    """
 
     def __init__(self, name: bytes, keys: Sequence[bytes], args: Sequence[bytes], *, is_function: bool) -> None:
         self.name = name
@@ -118,7 +120,7 @@ class Running:
 
     @property
     def command(self) -> list[bytes]:
-        """What its client has sent, or might have sent."""
+        """The command that started the script, with EVAL shown as EVALSHA."""
         name = b"FCALL" if self.is_function else b"EVALSHA"
         return [name, self.name, b"%d" % len(self.keys), *self.keys, *self.args]
 
@@ -127,7 +129,7 @@ class Running:
         return time.monotonic() - self.began_at
 
     def busy(self) -> RespError:
-        """For those who have to wait for its end."""
+        """Returns the BUSY error for commands that would have to wait for this script."""
         kind = "FUNCTION" if self.is_function else "SCRIPT"
         return RespError(f"BUSY Redis is busy running a script. You can only call {kind} KILL or SHUTDOWN NOSAVE.")
 
@@ -143,8 +145,11 @@ class ScriptHost:
 
 
 class Script:
-    """One that is being run. `refusal` speaks against writes, until there was one. `slots`: of the keys that it has
-    named, if there may be only one."""
+    """Checks and executes the calls of one script invocation.
+
+    `refusal` applies to the script's writes until one has been allowed. `reads` forbids all writes. `slots` holds the
+    slots used so far if the script is limited to one slot, and is None otherwise.
+    """
 
     def __init__(
         self,
@@ -165,14 +170,14 @@ class Script:
         self._clustered = host.clustered
         self._user = host.user
         self._suspender = db.suspender
-        self._is_free = self._user is None and refusal is None and not reads  # to call what it likes
-        self._plain = _plain() if self._is_free else frozenset()
+        self._is_unrestricted = self._user is None and refusal is None and not reads
+        self._plain = _plain() if self._is_unrestricted else frozenset()
         self._surroundings = surroundings
         self._renamed = surroundings.renamed
         self._run_command = host.run_command
 
     def check(self) -> None:
-        """Others may go on, if it is time for that. Raises `Ended` if one of them has killed it."""
+        """Lets the event loop run if that is due. Raises `Ended` if the script has been killed."""
         self._suspender.check()
         running = self._running
         if running.is_killed:
@@ -193,7 +198,7 @@ class Script:
             if not surroundings.has(keys):
                 raise _not_local()
             if self._clustered:
-                self._keep_to_slot(keys)
+                self._require_one_slot(keys)
         except RespError as refusal:
             surroundings.failed(spec, refusal, ran=False)
             return refusal.with_traceback(None)
@@ -213,8 +218,8 @@ class Script:
         """Undoes `rename-command` in place. A disabled name becomes the empty name, which no command has."""
         words[0] = self._renamed.get(words[0].lower(), words[0])
 
-    def _keep_to_slot(self, keys: Sequence[bytes]) -> None:
-        """Raises RespError for keys that a command or a script may not name together in Redis Cluster."""
+    def _require_one_slot(self, keys: Sequence[bytes]) -> None:
+        """Raises RespError if Redis Cluster forbids using these keys together in one command or script."""
         slots = set(map(slot_of, keys))
         if len(slots) > 1:
             raise _not_local()
@@ -224,33 +229,33 @@ class Script:
                 raise errors.generic("Script attempted to access keys that do not hash to the same slot")
 
     def _permitted(self, words: list[bytes]) -> Spec:
-        """The command, if the script may call it. Raises RespError."""
+        """Resolves a command. Raises RespError if the script may not call it."""
         spec = _spec_of(words)
         if "noscript" in spec.flags and not self._surroundings.permits(words):
             raise _not_allowed()
-        if "blocking" in spec.flags and _waits(words):
+        if "blocking" in spec.flags and _has_block_option(words):
             raise errors.generic(f"{spec.name} command is not allowed with BLOCK option from scripts")
-        if not self._is_free or spec.name in SORTS:
+        if not self._is_unrestricted or spec.name in SORTS:
             self._permit(spec, words)
         return spec
 
     def _run(self, spec: Spec, words: list[bytes]) -> Reply:
-        """Runs a command about the server. Raises RespError."""
+        """Executes a server command. Raises RespError."""
         if spec.name == "select":
             if self._clustered and words[1] != b"0" and self._surroundings.has_one_database():
                 raise errors.generic("SELECT is not allowed in cluster mode")
             self._db = self._host.db.database(database(words[1], DATABASES_MAX))
             return OK
-        here = _HERE.get(spec.name)
-        return self._surroundings.run(spec, words, self._db.when_applied) if here is None else here(words)
+        built_in = _BUILT_IN.get(spec.name)
+        return self._surroundings.run(spec, words, self._db.when_applied) if built_in is None else built_in(words)
 
     def _permit(self, spec: Spec, words: list[bytes]) -> None:
-        """Raises RespError."""
+        """Raises RespError if ACL rules, read-only mode or admission control forbid the command."""
         if self._user is not None or spec.name in SORTS:
             denial = self._surroundings.denial(self._user, spec, words)
             if denial is not None:
                 raise denial
-        if not spec.is_write and "pubsub" not in spec.flags and spec.name != "pfcount":  # it keeps its count
+        if not spec.is_write and "pubsub" not in spec.flags and spec.name != "pfcount":  # PFCOUNT caches its result
             return
         if self._reads:
             raise errors.generic("Write commands are not allowed from read-only scripts.")
@@ -270,7 +275,7 @@ class Script:
 
 @cache
 def _plain() -> frozenset[Spec]:
-    """The commands about data that every script may call which is free to call what it likes."""
+    """Returns the data commands that an unrestricted script may call without further checks."""
     special = {"noscript", "blocking"}
     return frozenset(
         spec
@@ -279,14 +284,14 @@ def _plain() -> frozenset[Spec]:
     )
 
 
-def _waits(words: list[bytes]) -> bool:
-    """Whether an XREAD or XREADGROUP is to wait."""
+def _has_block_option(words: list[bytes]) -> bool:
+    """Whether an XREAD or XREADGROUP has the BLOCK option."""
     options = [word.upper() for word in words]
     return b"BLOCK" in options[: options.index(b"STREAMS") if b"STREAMS" in options else None]
 
 
 def _spec_of(words: list[bytes]) -> Spec:
-    """The command that a script calls. Raises RespError."""
+    """Resolves the command that a script calls. Raises RespError if it is unknown or has the wrong arity."""
     if words[0] not in COMMANDS and words[0].lower() not in COMMANDS:
         raise errors.generic("Unknown Redis command called from script")
     try:

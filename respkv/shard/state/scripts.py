@@ -1,6 +1,7 @@
-"""Scripts on one shard: its leader runs them, as commands that call commands, and their texts are records of the shard.
+"""Stores and runs the Lua scripts of one shard.
 
-So every replica has them, and they outlast restarts, failovers and FLUSHALL.
+The leader runs a script as a command that calls other commands. Script bodies are records of the shard, so every
+replica has them, and they survive restarts, failovers and FLUSHALL.
 """
 
 from __future__ import annotations
@@ -30,14 +31,14 @@ if TYPE_CHECKING:
     from respkv.scripting.engine import Engine
 
 TEXTS_BYTES_MAX: Final = 16 << 20
-"""So much is kept of a shard's scripts. Of more, those go that were not run for longest."""
-_CALLS: Final = re.compile(rb"\bp?call\b(?:\s*\(\s*['\"](\w+)['\"])?")  # and the name, if it is there
-TEXT_BYTES: Final = 100  # what a text takes beside its bytes
+"""The limit on the total size of a shard's scripts. Beyond it, the least recently run scripts are evicted."""
+_CALLS: Final = re.compile(rb"\bp?call\b(?:\s*\(\s*['\"](\w+)['\"])?")  # captures a literal command name
+TEXT_BYTES: Final = 100  # the overhead counted for each script
 _NAMES: Final = frozenset((b"EVAL", b"EVALSHA", b"EVAL_RO", b"EVALSHA_RO", b"FCALL", b"FCALL_RO"))
 
 
 def runs_scripts(args: list[bytes]) -> bool:
-    """Whether a command, as a batch holds it, runs a script."""
+    """Whether a command in a batch runs a script, also inside a wrapper or a transaction."""
     if args[0] == BY_OP:
         args = args[2:]
     if args[0] == EXEC_OP:
@@ -46,7 +47,7 @@ def runs_scripts(args: list[bytes]) -> bool:
 
 
 def _flags(body: bytes) -> frozenset[bytes] | None:
-    """What a script says about itself; None if it says nothing. Raises RespError."""
+    """Returns the flags in a script's shebang line, or None if it has none. Raises RespError if the line is invalid."""
     header = split_header(body)
     if header is None:
         return None
@@ -65,8 +66,8 @@ def _flags(body: bytes) -> frozenset[bytes] | None:
     return frozenset(flags)
 
 
-class Text:
-    """Of a script: its size, and what it is compiled to, if it is."""
+class CachedScript:
+    """A cached script: its size and, once it is compiled, its flags and Lua function."""
 
     __slots__ = ("bytes", "flags", "function")
 
@@ -76,19 +77,17 @@ class Text:
         self.flags: frozenset[bytes] | None = None
 
     def compile(self, body: bytes, engine: Engine) -> None:
-        """Raises RespError."""
+        """Compiles the script. Raises RespError if it is invalid."""
         self.flags = _flags(body)
         header = split_header(body)
         self.function = engine.compile(body if header is None else header.code)
 
 
 class Scripts:
-    """`db` is the shard's; `run_command` runs a command on any of its databases.
+    """The script cache and Lua engine of the shard that `db` belongs to.
 
-    user   whose rights are to be looked at, of the command that is being run; None: it may do everything
-    clustered: whether that came by the cluster view, whose rules are those of Redis Cluster
-    _texts of the scripts that are kept, by name, and of others that were run here; what was not used for longest comes
-           first. None: the records will tell
+    `run_command` executes a command in any database of the shard. The cache holds the stored scripts, and others that
+    ran here, by SHA-1 with the least recently used first. It is rebuilt from the records after being invalidated.
     """
 
     def __init__(self, db: Db, run_command: Callable[[list[bytes], Db], Reply], settings: MachineSettings) -> None:
@@ -98,12 +97,12 @@ class Scripts:
         self._settings = settings
         self._db = db
         self._engine: Engine | None = None
-        self._texts: dict[bytes, Text] | None = None
+        self._texts: dict[bytes, CachedScript] | None = None
         self._bytes = 0
 
     @property
     def engine(self) -> Engine:
-        """Made when it is first needed: most shards run no scripts."""
+        """The Lua engine. It is created on first use, because most shards run no scripts."""
         if self._engine is None:
             from respkv.scripting.engine import Engine
 
@@ -115,33 +114,33 @@ class Scripts:
         if self._engine is not None and self._engine.is_exhausted:
             self._engine = self._texts = None
 
-    # --- texts
+    # -- the script cache
 
     def compile(self, body: bytes) -> bytes:
-        """The name of a script that can be run. Raises RespError."""
+        """Compiles and caches a script, and returns its SHA-1. Raises RespError if it is invalid."""
         sha = sha1(body, usedforsecurity=False).hexdigest().encode()
         self._discard_exhausted_engine()
-        text = self._known().get(sha) or Text(TEXT_BYTES + len(body))
+        text = self._cache().get(sha) or CachedScript(TEXT_BYTES + len(body))
         if text.function is None:
             text.compile(body, self.engine)
-            if sha not in self._known():
+            if sha not in self._cache():
                 self._bytes += text.bytes
-                self._known()[sha] = text
+                self._cache()[sha] = text
         return sha
 
     def add(self, body: bytes, *, tells: bool = False) -> bytes:
-        """The same, and it will be kept. `tells`: also by the other shards, which have not heard of it."""
+        """Compiles and stores a script, and returns its SHA-1. `tells` also loads a new one on other shards."""
         sha = self.compile(body)
         if not self.knows(sha) and len(body) < TEXTS_BYTES_MAX:
             if self._bytes > TEXTS_BYTES_MAX:
-                self._make_room(sha)
+                self._evict(sha)
             self._db.written.put(script_key(sha), body, TYPE)
             if tells:
                 self._db.when_applied(partial(self._settings.surroundings.tell_shards, body))
         return sha
 
     def counts(self) -> tuple[int, int, int]:
-        """How many scripts, functions (as far as they were needed here) and libraries are kept."""
+        """Returns the numbers of stored scripts, of functions compiled on this node, and of stored libraries."""
         scripts, libraries = (len(self._db.system_keys(key(b""))) for key in (script_key, library_key))
         return scripts, self.libraries.function_count, libraries
 
@@ -149,10 +148,10 @@ class Scripts:
         return self._db.has_record(script_key(sha.lower()))
 
     def find(self, sha: bytes) -> bytes:
-        """The name of a script that is known by it. Raises RespError (NOSCRIPT)."""
+        """Compiles the known script `sha` if necessary, and returns it in lower case. Raises RespError (NOSCRIPT)."""
         sha = sha.lower()
         self._discard_exhausted_engine()
-        text = self._known().get(sha)
+        text = self._cache().get(sha)
         if text is None:
             raise errors.no_script()
         if text.function is None:
@@ -160,7 +159,7 @@ class Scripts:
         return sha
 
     def says_that_it_reads(self, args: Sequence[bytes]) -> bool | None:
-        """Whether a command runs a script or function with the flag `no-writes`. None: it is not known here yet."""
+        """Whether a command runs a script or function with the `no-writes` flag. None if not yet known here."""
         name, flags = args[0].upper(), None
         if name == b"FCALL" and len(args) > 1:
             function = self.libraries.functions.get(args[1].lower())
@@ -176,8 +175,7 @@ class Scripts:
         return flags is not None and NO_WRITES in flags
 
     def may_read(self, args: Sequence[bytes]) -> bool:
-        """Whether a command may run a script that reads keys: one that calls other things alone, by their names, does
-        not."""
+        """Whether a command's script may read keys. False only if it names its calls and none is a read."""
         name, body = args[0].upper(), None
         if name in (b"EVAL", b"EVAL_RO"):
             body = args[1]
@@ -188,34 +186,34 @@ class Scripts:
         return not specs or any(spec is None or spec.is_readonly for spec in specs)
 
     def text(self, sha: bytes) -> bytes:
-        """Raises RespError (NOSCRIPT)."""
+        """Returns the body of a stored script. Raises RespError (NOSCRIPT)."""
         body = self._db.system_value(script_key(sha.lower()))
         if body is None:
             raise errors.no_script()
         return body
 
     def forget(self) -> None:
-        """All that are known."""
+        """Deletes all scripts, for SCRIPT FLUSH."""
         for key in self._db.system_keys(script_key(b"")):
             self._db.written.delete(key)
         self._texts, self._bytes, self._engine = {}, 0, None
 
     def let_go(self) -> None:
-        """The last run has come to nothing, or another node leads: the records may have others."""
+        """Invalidates the caches after a discarded run or a leader change, when the records may differ from them."""
         self._texts = None
         self.libraries.let_go()
 
-    def _known(self) -> dict[bytes, Text]:
+    def _cache(self) -> dict[bytes, CachedScript]:
         if self._texts is None:
             prefix = script_key(b"")
             sizes = {key: len(self._db.system_value(key) or b"") for key in self._db.system_keys(prefix)}
-            self._texts = {key.removeprefix(prefix): Text(TEXT_BYTES + size) for key, size in sizes.items()}
+            self._texts = {key.removeprefix(prefix): CachedScript(TEXT_BYTES + size) for key, size in sizes.items()}
             self._bytes = sum(text.bytes for text in self._texts.values())
         return self._texts
 
-    def _make_room(self, sha: bytes) -> None:
-        """Forgets a quarter of the scripts, but not this one."""
-        texts = self._known()
+    def _evict(self, sha: bytes) -> None:
+        """Evicts scripts other than `sha` until a quarter of the size limit is free."""
+        texts = self._cache()
         for old in [old for old in texts if old != sha]:
             if self._bytes <= TEXTS_BYTES_MAX * 3 // 4:
                 break
@@ -223,17 +221,17 @@ class Scripts:
             if self.knows(old):
                 self._db.written.delete(script_key(old))
 
-    # --- running
+    # -- running scripts
 
     def run(self, db: Db, sha: bytes, keys: Sequence[bytes], args: Sequence[bytes], *, reads: bool) -> Reply:
-        """Runs a script that was found, in `db`. `reads`: it may not write. Raises RespError."""
-        texts = self._known()
+        """Runs a compiled script in `db`. `reads` forbids writes. Raises RespError."""
+        texts = self._cache()
         text = texts[sha] = texts.pop(sha)
         running = Running(sha, keys, args, is_function=False)
         return self._run(db, self.engine, text.function, running, self._script(db, text.flags, running, reads=reads))
 
     def call(self, db: Db, name: bytes, keys: Sequence[bytes], args: Sequence[bytes], *, reads: bool) -> Reply:
-        """The same for a function of a library."""
+        """Runs a library function in `db`. `reads` forbids writes. Raises RespError."""
         function = self.libraries.functions[name.lower()]
         running = Running(function.name, keys, args, is_function=True)
         script = self._script(db, function.flags, running, reads=reads)
@@ -249,7 +247,7 @@ class Scripts:
             self.running = None
 
     def kill(self, *, is_function: bool) -> None:
-        """Ends the script that is running. Raises RespError."""
+        """Marks the running script as killed. Raises RespError if there is none, or if it is of the other kind."""
         if self.running is None:
             raise RespError("NOTBUSY No scripts in execution right now.")
         if self.running.is_function != is_function:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from respkv.keyspace.system import SystemRecord
 from respkv.shard.state.refusal import Refusal
-from respkv.shard.state.script_calls import Alone, Surroundings
+from respkv.shard.state.script_calls import NoServer, Surroundings
 
 
 @dataclass(slots=True)
@@ -24,7 +24,7 @@ class MachineSettings:
     """Commands that wait for a script get BUSY once it has run for this long. 0 disables the limit."""
     on_system: Callable[[bytes, SystemRecord], None] = lambda _name, _record: None
     """Called with each system record that an entry changes."""
-    surroundings: Surroundings = field(default_factory=Alone)
+    surroundings: Surroundings = field(default_factory=NoServer)
     """The server functions that scripts call."""
     refusal: Callable[[], Refusal | None] = lambda: None
     """Returns the admission control decision that applies to writes of scripts."""

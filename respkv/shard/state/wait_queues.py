@@ -1,13 +1,13 @@
-"""Who waits for a key of one shard to have something, on its leader: BLPOP and the like.
+"""The leader's wait queues for BLPOP and the other blocking commands of one shard.
 
-A client's node sends the command as `BLOCK_OP`. If there is nothing to be had, the leader has a *ticket* in the line of
-each key. Right behind a command, transaction or script that gives something to a key, the
-leader runs the commands in its line, in the order in which they came, as long as the key has something. What they write
-and answer is in the same entry as what has woken them: all of it happens, or nothing.
+A client's node sends the command as a `Block` operation. If there is nothing to return, the leader adds a waiter to the
+queue of each key. Directly after a command, transaction or script that adds data to a key, the leader executes the
+commands in its queue in arrival order, while the key has data. Their writes and replies are in the same entry as the
+write that woke them, so all of it is atomic.
 
-Tickets are in the leader's memory alone: `respkv.shard.pipeline.blocked` gives them to the next one. Whom entries have
-served is known to every replica, `_SERVED_MAX` of them, so that no leader serves a client twice. A leader that does not
-know enough says `UNKNOWN`.
+Waiters exist only in the leader's memory; `respkv.shard.pipeline.blocked` registers them again with the next leader.
+Every replica remembers the last `_SERVED_MAX` clients that entries have served, so that no leader serves a client
+twice. A leader whose history does not reach back far enough replies `UNKNOWN`.
 """
 
 from __future__ import annotations
@@ -25,18 +25,21 @@ from respkv.keyspace.values import LIST, SORTED_SET, STREAM
 from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.shard.protocol.blocking import UNKNOWN, WAITING, Block, Withdraw
 from respkv.shard.protocol.entry import decode_replies
-from respkv.shard.protocol.runs import command_of, sent_alike
+from respkv.shard.protocol.runs import command_of, wrap_like
 
 _SERVED_MAX: Final = 10_000
 _TYPES: Final = {"list": LIST, "sorted-set": SORTED_SET, "stream": STREAM}
 
 Name = tuple[str, int]
-"""Of a ticket: the client's node, and a number that this never uses again."""
+"""Identifies a waiter by the client's node and a number that this node never reuses."""
 
 
-class Ticket(NamedTuple):
-    """`type`: of the values that the command takes from. `keys`: those for which it waits, as they are stored.
-    `needs_group`: see `respkv.commands.core.waiting.Wait`."""
+class Waiter(NamedTuple):
+    """A waiter: a blocked client in the wait queues.
+
+    `type` is the value type that its command reads, and `keys` are the stored keys that it waits for. `needs_group` is
+    set for XREADGROUP, which must also be woken when its stream or consumer group disappears.
+    """
 
     arrived_ms: int
     name: Name
@@ -47,42 +50,43 @@ class Ticket(NamedTuple):
 
 
 Served = tuple[Name, Any]
-"""A client, and the reply that it gets."""
+"""A served client and its reply."""
 
 
 class Lines:
-    """Those of one shard. `applied`: the last entry before those of which this replica will know whom they serve.
+    """The wait queues of one shard. `applied` is the log index at which this replica starts to record served clients.
 
-    of_key      the tickets that wait for a key, the first to be served first
-    known_from  the last entry that may have served clients of which this replica does not know
+    Attributes:
+        of_key: the waiters of each key, in the order in which they are served.
+        known_from: the last entry that may have served clients without this replica remembering it.
     """
 
     def __init__(self, applied: int) -> None:
-        self.of_key: dict[bytes, list[Ticket]] = {}
-        self._tickets: dict[Name, Ticket] = {}
+        self.of_key: dict[bytes, list[Waiter]] = {}
+        self._waiters: dict[Name, Waiter] = {}
         self.known_from = applied
-        self._served: dict[Name, tuple[int, bytes]] = {}  # entries, and replies as these have them; the oldest first
-        self._now_served: dict[Name, Any] = {}  # by the run that is under way
-        self._changes: list[tuple[Ticket, bool]] = []  # in the last run, until it is applied; whether a ticket came
+        self._served: dict[Name, tuple[int, bytes]] = {}  # entry index and encoded reply; oldest first
+        self._now_served: dict[Name, Any] = {}  # by the current run
+        self._undo_log: list[tuple[Waiter, bool]] = []  # undo log of the last run; True: added, False: removed
 
-    # --- in a run
+    # -- during a run
 
-    def take_back(self) -> None:
-        """The last run has come to nothing, unless its entry was applied."""
-        for ticket, came in reversed(self._changes):
-            (self._leave if came else self._come)(ticket)
+    def roll_back(self) -> None:
+        """Undoes the changes of the last run, unless its entry was applied."""
+        for waiter, added in reversed(self._undo_log):
+            (self._dequeue if added else self._enqueue)(waiter)
         self.applied()
 
     def applied(self) -> None:
-        """So was the last run's entry."""
-        self._changes = []
+        """Discards the undo log once the last run's entry is applied."""
+        self._undo_log = []
 
     def block(self, args: list[bytes], db: Db, run: Callable[[list[bytes]], Reply]) -> Reply:
-        """Runs the command of a client that may have to wait: the reply to `BLOCK_OP`."""
+        """Executes a `Block` operation: runs the command, and queues its client if there is nothing to return."""
         node, number, arrived_ms, known, command = Block.decode(args)
         name, is_new = (node, number), known < 0
-        if name in self._tickets:
-            return [WAITING, db.engine.applied, *self._tickets[name].command]
+        if name in self._waiters:
+            return [WAITING, db.engine.applied, *self._waiters[name].command]
         if not is_new:
             served = self._reply_to(name, known)
             if served is not None:
@@ -92,31 +96,31 @@ class Lines:
         database, words = command_of(command)
         wait = wait_of(words)
         assert wait is not None
-        stays = not is_new and isinstance(reply, RespError) and not wait.needs_group  # a key has another type by now
+        stays = not is_new and isinstance(reply, RespError) and not wait.needs_group  # a key's type changed meanwhile
         if reply is not None and reply is not NULL_ARRAY and not stays:
-            if not is_new:  # its node may ask more than once
+            if not is_new:  # its node may register it more than once
                 self._now_served[name] = reply
             return reply
         keys = [prefix_of(database) + key for key in dict.fromkeys(wait.keys)]
-        if is_new:  # a command that is sent again has its stream ids resolved already
-            command = sent_alike(command, from_now_on(db.database(database), words))
-        ticket = Ticket(arrived_ms, name, command, _TYPES[resolve(words).group], keys, wait.needs_group)
-        self._come(ticket)
-        self._changes.append((ticket, True))
+        if is_new:  # a command that is sent again already has its stream IDs resolved
+            command = wrap_like(command, from_now_on(db.database(database), words))
+        waiter = Waiter(arrived_ms, name, command, _TYPES[resolve(words).group], keys, wait.needs_group)
+        self._enqueue(waiter)
+        self._undo_log.append((waiter, True))
         return [WAITING, db.engine.applied, *command]
 
     def withdraw(self, args: list[bytes]) -> Reply:
-        """The reply to `WITHDRAW_OP`."""
+        """Executes a `Withdraw` operation, and returns its reply."""
         node, number, known = Withdraw.decode(args)
         name = node, number
-        if name in self._tickets:
-            self._remove(self._tickets[name])
+        if name in self._waiters:
+            self._remove(self._waiters[name])
             return None
         served: Reply = self._reply_to(name, known)
         return served
 
     def _reply_to(self, name: Name, known: int) -> Any:
-        """What a client without a ticket was served, alone in a list; None if it was not; or `UNKNOWN`."""
+        """Returns `[reply]` if a client that is not queued was served, None if it was not, or `UNKNOWN`."""
         if name in self._now_served:
             return [self._now_served[name]]
         if name in self._served:
@@ -125,67 +129,67 @@ class Lines:
         return UNKNOWN if known < self.known_from else None
 
     def serve(self, db: Db, run: Callable[[list[bytes]], Reply]) -> None:
-        """Runs the commands of those who wait for keys that may have got something, `db.ready`."""
+        """Executes the commands of the waiters on the keys in `db.ready`, which may have received data."""
         while db.ready:
             key = next(iter(db.ready))
             del db.ready[key]
-            tickets = list(self.of_key.get(key, ()))
+            waiters = list(self.of_key.get(key, ()))
             if not db.exists(key):
-                tickets = [ticket for ticket in tickets if ticket.needs_group]
-            for ticket in tickets:
+                waiters = [waiter for waiter in waiters if waiter.needs_group]
+            for waiter in waiters:
                 found = db.type_of(key)
-                if not (found or ticket.needs_group):
+                if not (found or waiter.needs_group):
                     break
-                if found != ticket.type and not ticket.needs_group:
+                if found != waiter.type and not waiter.needs_group:
                     continue
-                words = for_key(command_of(ticket.command)[1], client_key(key)[1])
-                reply = run(sent_alike(ticket.command, words))
-                if ticket.needs_group and type(reply) is RespError:
-                    reply = without_group(has_stream=found == ticket.type)
+                words = for_key(command_of(waiter.command)[1], client_key(key)[1])
+                reply = run(wrap_like(waiter.command, words))
+                if waiter.needs_group and type(reply) is RespError:
+                    reply = without_group(has_stream=found == waiter.type)
                 if reply is not None and reply is not NULL_ARRAY:
-                    self._remove(ticket)
-                    self._now_served[ticket.name] = reply
+                    self._remove(waiter)
+                    self._now_served[waiter.name] = reply
 
     def take_served(self) -> list[Served]:
-        """Whom the run has served; to be called at its end."""
+        """Returns the clients that the run has served, and resets the list. Call it at the end of the run."""
         served, self._now_served = self._now_served, {}
         return list(served.items())
 
-    def _come(self, ticket: Ticket) -> None:
-        self._tickets[ticket.name] = ticket
-        for key in ticket.keys:
-            insort(self.of_key.setdefault(key, []), ticket)
+    def _enqueue(self, waiter: Waiter) -> None:
+        self._waiters[waiter.name] = waiter
+        for key in waiter.keys:
+            insort(self.of_key.setdefault(key, []), waiter)
 
-    def _remove(self, ticket: Ticket) -> None:
-        """In a run."""
-        self._leave(ticket)
-        self._changes.append((ticket, False))
+    def _remove(self, waiter: Waiter) -> None:
+        """Removes a waiter during a run, and records that in the undo log."""
+        self._dequeue(waiter)
+        self._undo_log.append((waiter, False))
 
-    def _leave(self, ticket: Ticket) -> None:
-        if self._tickets.pop(ticket.name, None) is None:
+    def _dequeue(self, waiter: Waiter) -> None:
+        if self._waiters.pop(waiter.name, None) is None:
             return
-        for key in ticket.keys:
-            line = self.of_key[key]
-            line.remove(ticket)
-            if not line:
+        for key in waiter.keys:
+            queue = self.of_key[key]
+            queue.remove(waiter)
+            if not queue:
                 del self.of_key[key]
 
-    # --- what happens elsewhere
+    # -- outside a run
 
     def note(self, index: int, name: Name, reply: bytes) -> None:
-        """Entry `index` has served this client: `respkv.shard.protocol.entry.encode_replies`."""
+        """Records that entry `index` has served a client. `reply` is the output of `encode_replies`."""
         self._served[name] = index, reply
         if len(self._served) > _SERVED_MAX:
             self.known_from = self._served.pop(next(iter(self._served)))[0]
 
     def clear(self) -> None:
-        """This node does not lead any more."""
-        self._tickets.clear()
+        """Drops all waiters, after this node's role or term has changed."""
+        self._waiters.clear()
         self.of_key.clear()
         self.applied()
 
     def lose(self, node: str) -> None:
-        """The link to a node broke. It will send its tickets again."""
-        for ticket in [ticket for name, ticket in self._tickets.items() if name[0] == node]:
-            self._leave(ticket)
-        self._changes = [(ticket, came) for ticket, came in self._changes if ticket.name[0] != node]
+        """Drops the waiters of a node whose link has broken. That node will register them again."""
+        for waiter in [waiter for name, waiter in self._waiters.items() if name[0] == node]:
+            self._dequeue(waiter)
+        self._undo_log = [(waiter, added) for waiter, added in self._undo_log if waiter.name[0] != node]

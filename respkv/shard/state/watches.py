@@ -1,11 +1,10 @@
-"""WATCH on the leader: a stamp for each watched key, which lasts until the key is written.
+"""Implements WATCH on the leader with a version for each watched key, which is valid until the key is written.
 
-WATCH asks the leader for stamps, and EXEC brings them back. The transaction is refused if the leader lacks one of them:
-the key was written, or another leader gave the stamp, or it is older than `WATCH_S`, or there were more than
-`STAMPS_MAX`. Clients try again then, so refusing is always safe.
+WATCH gets versions (`stamps`) from the leader, and EXEC presents them again. The transaction is aborted if the leader
+does not have one of them: the key was written, another leader issued the version, it is older than `WATCH_S`, or more
+than `STAMPS_MAX` keys are watched. Aborting is always safe, because clients retry.
 
-Stamps are kept in memory, by the leader alone. A key that expires has changed; that its record is removed later is no
-further change.
+Versions exist only in the leader's memory. A key's expiry counts as a change; the later removal of its record does not.
 """
 
 from __future__ import annotations
@@ -25,22 +24,25 @@ WATCH_S: Final = 3600.0
 
 
 class Watches:
-    """The stamps of one shard. `stamps`: by key, the stamp and when it was last asked for, the longest ago first."""
+    """The versions of one shard's watched keys.
+
+    `stamps` maps each key to its version and the time of its last WATCH, with the least recently watched key first.
+    """
 
     def __init__(self) -> None:
         self.stamps: dict[bytes, tuple[int, float]] = {}
-        self._numbers = itertools.count(random.getrandbits(62))  # no other leader's, nor this one's before a restart
+        self._numbers = itertools.count(random.getrandbits(62))  # random, to differ from other leaders and restarts
 
     def clear(self) -> None:
-        """To be called when another leader may have written."""
+        """Invalidates all versions. Call it when another leader may have written."""
         self.stamps.clear()
 
     def issue(self, db: Db, keys: list[bytes]) -> list[Any]:
-        """The reply to `WATCH_OP`."""
+        """Executes `WATCH_OP`: returns the fingerprint and the version of each key, in one flat list."""
         found: list[Any] = []
         now = Clock.now()
         for key in keys:
-            stamps = db.stamps if db.has_written(key) else self.stamps  # what was written is seen in this run alone
+            stamps = db.stamps if db.has_written(key) else self.stamps  # only this run sees its own writes
             known = stamps.pop(key, None)
             stamp = next(self._numbers) if known is None else known[0]
             stamps[key] = stamp, now
@@ -57,7 +59,7 @@ class Watches:
             del stamps[oldest]
 
     def applied(self, keys: Iterable[bytes], changes: Changes | None) -> None:
-        """An entry that writes `keys` was applied; `changes` if it was run here."""
+        """Invalidates the versions of the keys that an applied entry wrote. `changes` is given if it ran here."""
         stamps = self.stamps
         if changes is not None and changes.batch.forgot:
             stamps.clear()
@@ -67,6 +69,6 @@ class Watches:
             stamps.update(changes.stamps)
         self._drop_old(Clock.now())
 
-    def vouches(self, watched: Watched) -> bool:
-        """Whether nothing that was applied has written the key since."""
+    def is_current(self, watched: Watched) -> bool:
+        """Whether the version is still valid, so that no applied entry has written the key since WATCH."""
         return self.stamps.get(watched.key, (-1, 0.0))[0] == watched.stamp

@@ -294,13 +294,13 @@ HOLES = [
     Hole(
         9,
         "a leader that steps down never answers what is pending",
-        test_handle.test_a_proposal_without_a_majority_ends_as_may_have_been_applied_and_may_be_so,
+        test_handle.test_a_proposal_without_a_majority_times_out_and_may_still_be_applied,
         nobody_looks_for_lost_batches,
     ),
     Hole(
         10,
         "a forwarded command that is lost is never answered",
-        test_handle.test_a_forwarded_batch_whose_answer_never_comes_ends_as_may_have_been_applied,
+        test_handle.test_a_forwarded_batch_without_a_response_times_out,
         nothing_ends_by_itself,
     ),
     Hole(

@@ -1,4 +1,4 @@
-"""What commands, transactions and batches ask of a disk, and what is left of a batch that was refused."""
+"""Admission control: the growth of commands, transactions and batches, and what remains of a refused batch."""
 
 from __future__ import annotations
 
@@ -45,13 +45,13 @@ def test_growth_is_that_of_the_worst_command(args: list[bytes], growth: Growth) 
     assert growth_of_runs([Ops([GET, args]), Ops([])]) is growth
 
 
-def test_plain_puts_add() -> None:
+def test_plain_sets_add_data() -> None:
     assert growth_of_runs([Ops([DEL]), PUTS]) is Growth.ADDS
     assert growth_of_runs([LongPut(0, b"k", 1 << 20)]) is Growth.ADDS
     assert growth_of_runs([]) is Growth.NONE
 
 
-def test_the_strictest_refusal_counts() -> None:
+def test_the_strictest_refusal_applies() -> None:
     disk, memory = Refusal(ERROR, Growth.ADDS), Refusal(errors.oom(), Growth.ADDS)
     assert strictest([disk, memory]) is disk
     assert strictest([None, memory]) is memory
@@ -79,7 +79,7 @@ def batch_of(client: Client, runs: list[Any]) -> ClientBatch:
     return ClientBatch(runs, [(client, token) for token in range(len(commands))], [client], b"+OK", 0.0, 0)
 
 
-def test_a_refused_batch_loses_what_asks_for_most_until_nothing_else_is_left() -> None:
+def test_a_refused_batch_sheds_its_fastest_growing_commands_until_none_would_remain() -> None:
     client = Client()
     again = Ops([exec_args([], [DEL])])
     batch = batch_of(client, [PUTS, Ops([DEL, INCR, RENAME]), LongPut(0, b"k", 3), again, Ops([GET])])

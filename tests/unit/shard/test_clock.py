@@ -1,4 +1,4 @@
-"""The time by which keys expire: it goes on at the pace of real time, whatever one clock shows."""
+"""The clock by which keys expire advances with real time, even if one wall clock is wrong."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ YEAR_S = 365 * 24 * HOUR_S
 
 
 class Clocks:
-    """The clocks of one machine. `passes` looks at them as often as a node does."""
+    """The simulated clocks of one machine. `passes` polls them as often as a node does."""
 
     def __init__(self) -> None:
         self.running_s = 5000.0
         self.wall_ahead_s = UNIX_S - self.running_s
-        self.looks: list[Any] = []
+        self.does_lookups: list[Any] = []
 
     def wall_s(self) -> float:
         return self.running_s + self.wall_ahead_s
@@ -38,7 +38,7 @@ class Clocks:
     def passes(self, seconds: float) -> None:
         for _ in range(round(seconds / 0.025)):
             self.running_s += 0.025
-            for look in self.looks:
+            for look in self.does_lookups:
                 look()
 
 
@@ -56,17 +56,17 @@ def clocks(monkeypatch: pytest.MonkeyPatch) -> Clocks:
 @pytest.fixture
 def day(clocks: Clocks) -> TimeOfDay:
     day = TimeOfDay()
-    clocks.looks.append(day.now_ms)
+    clocks.does_lookups.append(day.now_ms)
     return day
 
 
 def error_s(day: TimeOfDay, clocks: Clocks) -> float:
-    """By how much it is ahead of what is true."""
+    """Returns how far the time of day is ahead of the true time."""
     return day.now_ms() / 1000 - (clocks.running_s + UNIX_S - 5000)
 
 
 @pytest.mark.parametrize("jump_s", [HOUR_S, -HOUR_S, YEAR_S])
-def test_a_clock_that_is_wrong_for_a_moment_changes_nothing(clocks: Clocks, day: TimeOfDay, jump_s: float) -> None:
+def test_a_brief_clock_error_changes_nothing(clocks: Clocks, day: TimeOfDay, jump_s: float) -> None:
     for _ in range(3):
         clocks.passes(1)
         clocks.wall_ahead_s += jump_s
@@ -75,8 +75,8 @@ def test_a_clock_that_is_wrong_for_a_moment_changes_nothing(clocks: Clocks, day:
         clocks.wall_ahead_s -= jump_s
 
 
-def test_a_jump_that_lasts_is_believed(clocks: Clocks, day: TimeOfDay) -> None:
-    """As when a virtual machine goes on after an hour."""
+def test_a_lasting_clock_jump_is_accepted(clocks: Clocks, day: TimeOfDay) -> None:
+    """A lasting jump occurs, for example, when a virtual machine resumes after an hour."""
     clocks.passes(1)
     clocks.wall_ahead_s += HOUR_S
     clocks.passes(BELIEVED_AFTER_S + 1)
@@ -86,7 +86,7 @@ def test_a_jump_that_lasts_is_believed(clocks: Clocks, day: TimeOfDay) -> None:
     assert abs(error_s(day, clocks)) < 0.01
 
 
-def test_small_differences_are_made_up_for_without_a_jump(clocks: Clocks, day: TimeOfDay) -> None:
+def test_small_differences_are_slewed_without_a_jump(clocks: Clocks, day: TimeOfDay) -> None:
     clocks.passes(1)
     clocks.wall_ahead_s += 0.5
     clocks.passes(10)
@@ -95,9 +95,7 @@ def test_small_differences_are_made_up_for_without_a_jump(clocks: Clocks, day: T
     assert abs(error_s(day, clocks) - 0.5) < 0.01
 
 
-def test_a_small_difference_is_no_jump_either_when_a_node_is_heard_for_the_first_time(
-    clocks: Clocks, day: TimeOfDay
-) -> None:
+def test_a_small_difference_from_a_newly_seen_node_causes_no_jump(clocks: Clocks, day: TimeOfDay) -> None:
     clocks.passes(1)
     clocks.wall_ahead_s -= 0.5
     day.heard("b", int(clocks.wall_s() * 1000))
@@ -106,10 +104,10 @@ def test_a_small_difference_is_no_jump_either_when_a_node_is_heard_for_the_first
 
 
 @pytest.mark.parametrize("own_s", [HOUR_S, -HOUR_S])
-def test_one_wrong_clock_of_three_is_of_no_account(clocks: Clocks, own_s: float) -> None:
+def test_one_wrong_clock_of_three_is_ignored(clocks: Clocks, own_s: float) -> None:
     clocks.wall_ahead_s += own_s
     day = TimeOfDay()
-    clocks.looks.append(day.now_ms)
+    clocks.does_lookups.append(day.now_ms)
     for _ in range(100):
         for peer in "bc":
             day.heard(peer, int((clocks.running_s + UNIX_S - 5000) * 1000))
@@ -117,7 +115,7 @@ def test_one_wrong_clock_of_three_is_of_no_account(clocks: Clocks, own_s: float)
         assert abs(error_s(day, clocks)) < 0.01
 
 
-def test_of_two_clocks_the_earlier_counts_and_a_near_one_not_at_all(clocks: Clocks, day: TimeOfDay) -> None:
+def test_of_two_clocks_the_earlier_wins_unless_they_are_close(clocks: Clocks, day: TimeOfDay) -> None:
     day.heard("b", int((UNIX_S + HOUR_S) * 1000))
     clocks.passes(1)
     assert abs(error_s(day, clocks)) < 0.01
@@ -130,7 +128,7 @@ def test_of_two_clocks_the_earlier_counts_and_a_near_one_not_at_all(clocks: Cloc
 
 
 class Replica(Leader):
-    """A shard on one node, whose leader is whoever is asked."""
+    """A shard on one node, which acts as the leader for every command."""
 
     def __init__(self, path: Path, clocks: Clocks, entries: list[bytes]) -> None:
         self.clocks = clocks
@@ -142,14 +140,14 @@ class Replica(Leader):
 
     def open(self) -> None:
         super().open()
-        self.clocks.looks.append(self.machine.tick)
+        self.clocks.does_lookups.append(self.machine.tick)
 
     def close(self) -> None:
-        self.clocks.looks.remove(self.machine.tick)
+        self.clocks.does_lookups.remove(self.machine.tick)
         self.engine.close()
 
     def ask(self, args: list[bytes]) -> Any:
-        """As the leader does it."""
+        """Executes a command as the leader does."""
         self.follow()
         return self.read(args) if Machine.can_read(args) else self.apply(Ops([args]))[0]
 
@@ -167,7 +165,7 @@ def replicas(tmp_path: Path, clocks: Clocks) -> Iterator[list[Replica]]:
 
 
 @pytest.mark.parametrize("ahead_s", [1.5, HOUR_S, 50 * YEAR_S])
-def test_expiry_goes_on_behind_an_entry_from_a_clock_that_was_ahead(
+def test_expiry_continues_after_an_entry_from_a_clock_that_was_ahead(
     replicas: list[Replica], clocks: Clocks, ahead_s: float
 ) -> None:
     leader, other = replicas
@@ -184,7 +182,7 @@ def test_expiry_goes_on_behind_an_entry_from_a_clock_that_was_ahead(
         assert next_leader("GET lock") is None
 
 
-def test_a_shard_that_is_ahead_meets_the_time_of_day_again(replicas: list[Replica], clocks: Clocks) -> None:
+def test_a_shard_that_is_ahead_converges_on_the_time_of_day(replicas: list[Replica], clocks: Clocks) -> None:
     leader, _ = replicas
     leader.unix_ahead_s = 3
     leader("SET x 1")
@@ -195,7 +193,7 @@ def test_a_shard_that_is_ahead_meets_the_time_of_day_again(replicas: list[Replic
     assert leader.machine.stamp_ms() == int(clocks.wall_s() * 1000)
 
 
-def test_time_jumps_rightly_behind_a_day_without_the_shard(replicas: list[Replica], clocks: Clocks) -> None:
+def test_time_jumps_forward_after_a_day_of_downtime(replicas: list[Replica], clocks: Clocks) -> None:
     leader, _ = replicas
     leader("SET session 1 EX 3600")
     leader.close()
@@ -204,9 +202,7 @@ def test_time_jumps_rightly_behind_a_day_without_the_shard(replicas: list[Replic
     assert leader("GET session") is None
 
 
-def test_what_a_replica_took_for_the_time_and_no_entry_has_does_not_bind_it(
-    replicas: list[Replica], clocks: Clocks
-) -> None:
+def test_a_time_that_no_entry_recorded_does_not_bind_a_replica(replicas: list[Replica], clocks: Clocks) -> None:
     leader, _ = replicas
     leader("SET x 1 EX 100")
     leader.unix_ahead_s = HOUR_S
@@ -216,7 +212,7 @@ def test_what_a_replica_took_for_the_time_and_no_entry_has_does_not_bind_it(
     assert leader("TTL x") == 98
 
 
-def test_unix_times_count_by_the_time_of_day_on_a_shard_that_is_ahead(replicas: list[Replica], clocks: Clocks) -> None:
+def test_unix_times_use_the_time_of_day_on_a_shard_that_is_ahead(replicas: list[Replica], clocks: Clocks) -> None:
     leader, other = replicas
     leader.unix_ahead_s = YEAR_S
     leader("SET x 1")

@@ -1,4 +1,4 @@
-"""What one Raft entry holds, what clients' nodes make of commands before, and who waits for it."""
+"""The encoding of Raft entries and runs, the batcher, and the delivery of a batch's outcome."""
 
 from __future__ import annotations
 
@@ -49,9 +49,7 @@ def written(puts: Puts, expire_ms: int) -> Written:
 
 
 @given(st.integers(0, 1 << 60), all_writes)
-def test_an_entry_is_decoded_as_it_was_encoded_and_its_runs_are_columns_one_after_the_other(
-    now_ms: int, writes: list[Any]
-) -> None:
+def test_an_entry_round_trips_and_its_writes_concatenate_into_columns(now_ms: int, writes: list[Any]) -> None:
     origins = [Origin("n1", 1 << 47, encode_replies([1, None])), Origin("n2", 3, b"")]
     command = encode_entry(now_ms, origins, writes)
     assert is_entry(command)
@@ -66,7 +64,7 @@ def test_an_entry_is_decoded_as_it_was_encoded_and_its_runs_are_columns_one_afte
     assert list(columns.fields or [0] * len(columns.keys)) == fields
 
 
-def test_what_clears_and_deletes_travels_as_it_is_stored() -> None:
+def test_clears_and_deletes_are_replicated_as_stored() -> None:
     fields = [CLEAR_FIELD, TOMBSTONE_FIELD, 0]
     records = [CLEAR_RECORD, encode(0, 0, b"a", b""), encode(1, 0, b"b", b"1")]
     run = Written([0, 1, 2], [b"", b"a", b"b"], list(map(len, records)), b"".join(records), fields)
@@ -77,12 +75,12 @@ def test_what_clears_and_deletes_travels_as_it_is_stored() -> None:
     "command",
     [b"\0", b"\0\xc1", b"\0\x93\x01\x90", b"\0\x93\x01\x90\x91\x92\x07\x90", b"\0\x93\x01\x91\x91\x01\x90"],
 )
-def test_a_damaged_entry_is_a_decode_error(command: bytes) -> None:
+def test_a_corrupt_entry_is_a_decode_error(command: bytes) -> None:
     with pytest.raises(msgspec.DecodeError):
         decode_entry(command)
 
 
-def test_replies_travel_in_an_entry_unless_they_are_long() -> None:
+def test_an_entry_carries_replies_unless_they_are_large() -> None:
     replies = [b"x" * (REPLIES_BYTES_MAX - 100), [1, None, OK], RespError("ERR x"), {b"a": 1.5}]
     assert decode_replies(encode_replies(replies), len(replies)) == replies
     assert decode_replies(encode_replies([*replies, b"x" * 100]), len(replies) + 1) is None
@@ -90,7 +88,7 @@ def test_replies_travel_in_an_entry_unless_they_are_long() -> None:
 
 
 @given(all_runs)
-def test_runs_are_decoded_as_they_were_encoded(runs: list[Any]) -> None:
+def test_runs_round_trip(runs: list[Any]) -> None:
     assert decode_runs(encode_runs(runs)) == runs
 
 
@@ -149,25 +147,25 @@ def waiting(*waiters: Waiter) -> ClientBatch:
     return ClientBatch([], sinks, list(waiters), b"+OK", 0.0, 0)
 
 
-def test_an_applied_batch_gives_each_command_its_reply_and_then_says_done_once() -> None:
+def test_an_applied_batch_delivers_each_reply_and_then_calls_done_once() -> None:
     one, two = Waiter(), Waiter()
     waiting(one, two, one).applied([b"a", b"b", b"c"])
     assert one.got == [(0, b"a"), (2, b"c"), "done"]
     assert two.got == [(1, b"b"), "done"]
 
 
-def test_a_batch_with_too_few_replies_is_a_fault_of_ours() -> None:
+def test_a_batch_with_too_few_replies_raises() -> None:
     with pytest.raises(ValueError, match="shorter"):
         waiting(Waiter(), Waiter()).applied([b"a"])
 
 
-def test_a_failed_batch_answers_commands_and_tells_of_puts_answered_in_advance() -> None:
+def test_a_failed_batch_fails_its_commands_and_its_provisionally_answered_sets() -> None:
     waiter, error = Waiter(), RespError("TIMEOUT")
     waiting(waiter).fail(error)
     assert waiter.got == [(0, error), (b"+OK", error), "done"]
 
 
-def test_a_waiter_for_several_things_is_done_when_the_last_is() -> None:
+def test_a_caller_is_done_when_its_last_batch_is() -> None:
     waiter = Waiter()
     first, second = waiting(waiter), waiting(waiter)
     waiter.pending += 1
@@ -183,7 +181,7 @@ def test_a_waiter_for_several_things_is_done_when_the_last_is() -> None:
 
 
 @pytest.mark.parametrize("position", range(4))
-def test_another_command_takes_the_place_of_one_in_batches_and_of_no_other(position: int) -> None:
+def test_replace_command_changes_exactly_one_command(position: int) -> None:
     waiters = [Waiter() for _ in range(2)]
     batches = []
     for first, waiter in enumerate(waiters):

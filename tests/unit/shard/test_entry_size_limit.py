@@ -1,4 +1,4 @@
-"""How much the commands of one entry may write: less than one file holds, whatever they make of little."""
+"""The limit on what one entry may write, which keeps it smaller than a data file even if small commands write a lot."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from tests.support.one_leader import Leader, leading, puts
 
 LIMIT_BYTES = 20_000
 REFUSED = errors.too_much_at_once(LIMIT_BYTES)
-BIT = 8_000 * 8 - 1  # the last of 8,000 bytes
+BIT = 8_000 * 8 - 1  # the last bit of 8,000 bytes
 
 
 @pytest.fixture
 def leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Leader]:
-    """Its commands may write `LIMIT_BYTES`."""
+    """A leader whose entries may write `LIMIT_BYTES`."""
     monkeypatch.setattr("respkv.keyspace.changes.WRITTEN_BYTES_MAX", LIMIT_BYTES)
     monkeypatch.setattr("respkv.shard.state.executor.WRITTEN_BYTES_MAX", LIMIT_BYTES)
     with leading(tmp_path / "leader") as leader:
@@ -31,13 +31,13 @@ def strings(leader: Leader, *keys: str) -> list[int]:
     return leader(*[f"STRLEN {key}" for key in keys])
 
 
-def test_an_entry_that_has_written_enough_refuses_what_follows_and_changes_nothing(leader: Leader) -> None:
+def test_a_full_entry_refuses_further_writes_without_side_effects(leader: Leader) -> None:
     leader("SET other 1 PX 100000")
     assert leader(*[f"SETBIT k{n} {BIT} 1" for n in range(5)], "GET other", "INCR other", "DEL other") == [
         0, 0, 0, REFUSED, REFUSED, b"1", REFUSED, REFUSED
     ]  # fmt: skip
     assert strings(leader, "k0", "k1", "k2", "k3", "k4", "other") == [8000, 8000, 8000, 0, 0, 1]
-    assert leader("SETBIT k3 1 1", "INCR other") == [0, 2]  # an entry of its own
+    assert leader("SETBIT k3 1 1", "INCR other") == [0, 2]  # a separate entry
 
 
 def test_a_command_writes_all_of_its_keys_or_none(leader: Leader) -> None:
@@ -56,14 +56,14 @@ def test_in_a_transaction_only_the_command_fails(leader: Leader) -> None:
     ["SETBIT k {bit} 1", "COPY a k REPLACE", "PEXPIRE a 100000", "APPEND k x", "RENAME k l|RENAME l k",
      "SETRANGE k 8000 x|DEL k", "SETRANGE k 8000 x|SET k short", "SETRANGE k 8000 x|FLUSHALL"],
 )  # fmt: skip
-def test_what_is_replaced_in_the_same_entry_does_not_count(leader: Leader, again: str) -> None:
+def test_a_value_overwritten_in_the_same_entry_does_not_count(leader: Leader, again: str) -> None:
     leader(f"SETBIT a {BIT} 1", f"SETBIT k {BIT} 1")
     replies = leader(*again.format(bit=BIT).split("|") * 50)
     assert not [reply for reply in replies if type(reply) is RespError]
 
 
 @pytest.mark.parametrize("long", [False, True])
-def test_nor_does_what_a_plain_put_replaces(leader: Leader, long: bool) -> None:
+def test_a_value_overwritten_by_a_plain_set_does_not_count(leader: Leader, long: bool) -> None:
     grow: Any = Ops([[b"SETBIT", b"k", b"%d" % BIT, b"1"]])
     if long:
         replies = leader.apply(*[grow, LongPut(0, b"k", 5)] * 50, body=(b"short",) * 50)
@@ -73,7 +73,7 @@ def test_nor_does_what_a_plain_put_replaces(leader: Leader, long: bool) -> None:
     assert leader("GET k") == [b"short"]
 
 
-def test_what_came_in_the_entry_is_not_counted_and_makes_no_room(leader: Leader) -> None:
+def test_pre_encoded_records_neither_count_nor_free_space(leader: Leader) -> None:
     grow = [Ops([[b"SETBIT", b"k%d" % n, b"%d" % BIT, b"1"]]) for n in range(3)]
     same = puts(b"same", b"x")
     for _ in range(3):
@@ -88,7 +88,7 @@ def test_what_came_in_the_entry_is_not_counted_and_makes_no_room(leader: Leader)
     assert strings(leader, "big", "behind", "same") == [50_000, 1, 1]
 
 
-def test_strings_that_are_changed_in_part_count_by_what_of_them_is_in_memory(leader: Leader) -> None:
+def test_patched_strings_count_by_their_size_in_memory(leader: Leader) -> None:
     keys = [f"k{n}" for n in range(6)]
     leader(*[f"SETRANGE {key} 2000 x" for key in keys])
     assert leader(*[f"SETBIT {key} {BIT} 1" for key in keys]) == [0] * 6

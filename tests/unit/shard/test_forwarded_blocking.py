@@ -1,4 +1,4 @@
-"""Forwarded blocking commands: in a batch that a leader with a full disk refuses, and sent again to a new leader."""
+"""Forwarded blocking commands that a leader with a full disk refuses, or that are sent again to a new leader."""
 
 from __future__ import annotations
 
@@ -96,11 +96,11 @@ def test_an_element_popped_for_a_disconnected_client_is_restored_once_writes_are
         ([AS_OP, b"alice", *exec_args([], [EVAL, [b"SET", b"k", b"v"]])], Growth.ADDS),
     ],
 )
-def test_a_wrapped_command_needs_the_room_of_the_command_inside(args: list[bytes], growth: Growth) -> None:
+def test_a_wrapped_command_has_the_growth_of_the_command_inside(args: list[bytes], growth: Growth) -> None:
     assert growth_of(args) is growth
 
 
-def test_xread_goes_on_waiting_at_a_new_leader_although_its_key_has_another_type(tmp_path: Path) -> None:
+def test_xread_keeps_waiting_at_a_new_leader_although_its_key_has_another_type(tmp_path: Path) -> None:
     xread = [b"XREAD", b"BLOCK", b"0", b"STREAMS", b"key", b"0-0"]
     with leading(tmp_path) as leader:
         leader("SET key string")

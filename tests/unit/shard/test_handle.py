@@ -1,4 +1,4 @@
-"""The proposer: every batch has one true outcome, in order; every waiter is answered once; no read is stale."""
+"""The shard handle: batches apply in order, each has one correct outcome, and each caller is answered once."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX
 from respkv.shard.protocol.large_values import LONG_BYTES
 from respkv.shard.protocol.messages import FORWARD, FORWARD_LONG, FORWARDED, READ, ForwardResponse
 from respkv.shard.protocol.runs import Ops
-from respkv.shard.state.executor import DamagedCommand
+from respkv.shard.state.executor import CommandHitCorruption
 from respkv.storage.errors import Damaged
 from tests.support.raft_world import Client, World, WorldNode, reads, writes
 from tests.support.worlds import idle, outcome, watch, worlds
@@ -43,7 +43,7 @@ def test_writes_on_the_leader_are_applied_in_order_and_answered_with_their_repli
     idle(world)
 
 
-def test_what_comes_in_one_turn_is_one_entry(make: Callable[..., World]) -> None:
+def test_writes_of_one_loop_iteration_form_one_entry(make: Callable[..., World]) -> None:
     world = make()
     leader = world.leader()
     world.settle(0.3)
@@ -55,9 +55,9 @@ def test_what_comes_in_one_turn_is_one_entry(make: Callable[..., World]) -> None
     assert leader.machine.ops == [b"%d" % n for n in range(50)]
 
 
-@pytest.mark.parametrize("looks", ["nobody", "a read", "a command", "a subscriber"])
-def test_plain_puts_are_answered_and_followers_told_before_they_are_applied_if_nobody_looks(
-    make: Callable[..., World], looks: str
+@pytest.mark.parametrize("does_lookups", ["nobody", "a read", "a command", "a subscriber"])
+def test_plain_sets_are_acknowledged_before_they_are_applied_if_nothing_depends_on_them(
+    make: Callable[..., World], does_lookups: str
 ) -> None:
     world = make()
     leader = world.leader()
@@ -70,35 +70,35 @@ def test_plain_puts_are_answered_and_followers_told_before_they_are_applied_if_n
     def look() -> None:
         seen.append((client.ended, list(leader.machine.ops)))
         if client.ended:
-            leader.group.confirm()  # what a heartbeat says that is due just now
+            leader.group.confirm()  # like a heartbeat that is due now
         flush()
 
     def hear(source: str, target: str, message: Any) -> bool:
         if message[0] == APPEND and message[3] >= index:
             told.append(list(leader.machine.ops))
-        return message[0] != ACK or message[3] > index  # the one that commits it renews the lease
+        return message[0] != ACK or message[3] > index  # the ACK that commits the entry renews the lease
 
     leader.journal.flush = look  # type: ignore[method-assign]
     world.intercept = hear
     client = writes(world, leader, [b"x"], plain=True)
-    if looks == "a read":
+    if does_lookups == "a read":
         world.run(0.0001)  # so that it is not in the entry
         leader.group.lease_until = float("-inf")
         reader = reads(leader)
-    elif looks == "a command":
+    elif does_lookups == "a command":
         world.run(0.0001)
         writes(world, leader, [b"y"])
-    elif looks == "a subscriber":
+    elif does_lookups == "a subscriber":
         leader.proposer.observe(Observer())
     world.settle(0.3)
-    assert ((1, []) in seen) is (looks == "nobody")
-    assert ([] in told) is (looks == "nobody")
-    assert looks != "a read" or reader.answers == {0: 1}
-    assert (client.ended, leader.machine.ops) == (1, [b"x", b"y"] if looks == "a command" else [b"x"])
+    assert ((1, []) in seen) is (does_lookups == "nobody")
+    assert ([] in told) is (does_lookups == "nobody")
+    assert does_lookups != "a read" or reader.answers == {0: 1}
+    assert (client.ended, leader.machine.ops) == (1, [b"x", b"y"] if does_lookups == "a command" else [b"x"])
     idle(world)
 
 
-def test_at_most_three_entries_of_plain_puts_are_under_way_and_the_rest_gathers(make: Callable[..., World]) -> None:
+def test_at_most_three_entries_of_plain_sets_are_in_flight_and_the_rest_is_batched(make: Callable[..., World]) -> None:
     world = make()
     leader = world.leader()
     world.settle(0.3)
@@ -112,7 +112,7 @@ def test_at_most_three_entries_of_plain_puts_are_under_way_and_the_rest_gathers(
     assert leader.machine.ops == [b"%d" % n for n in range(10)]
 
 
-def test_more_expired_keys_are_removed_at_once_as_long_as_that_is_not_enough(make: Callable[..., World]) -> None:
+def test_the_active_expiry_limit_grows_while_a_backlog_remains(make: Callable[..., World]) -> None:
     world = make()
     leader = world.leader()
     world.settle(0.3)
@@ -136,7 +136,7 @@ def test_more_expired_keys_are_removed_at_once_as_long_as_that_is_not_enough(mak
 
 
 @pytest.mark.parametrize("plain", [True, False])
-def test_commands_are_run_when_all_before_them_is_applied(
+def test_commands_execute_only_after_all_earlier_entries_are_applied(
     make: Callable[..., World], monkeypatch: pytest.MonkeyPatch, plain: bool
 ) -> None:
     world = make()
@@ -158,12 +158,12 @@ def test_commands_are_run_when_all_before_them_is_applied(
     assert {outcome(client) for client in clients} == {"applied"}
     assert leader.machine.ops == [b"%d" % n for n in range(20)]
     assert len(seen) > 2
-    for client in clients[1::2]:  # the reply tells how much was there
+    for client in clients[1::2]:  # the reply is the number of applied commands
         assert client.answers == {0: int(client.ids[0]) + 1}
 
 
-def test_what_takes_long_is_divided_between_entries(make: Callable[..., World]) -> None:
-    """But for what another node has sent as one batch."""
+def test_a_slow_run_is_split_between_entries(make: Callable[..., World]) -> None:
+    """A batch that another node forwarded is never split."""
     world = make()
     leader, other = world.leader(), world.followers()[0]
     world.settle(0.3)
@@ -181,7 +181,7 @@ def test_what_takes_long_is_divided_between_entries(make: Callable[..., World]) 
 
 
 @pytest.mark.parametrize("send", [lambda world, node: writes(world, node, [b"x"]), lambda world, node: reads(node)])
-def test_another_node_waits_as_long_as_the_leader_says_that_it_is_busy(
+def test_a_forwarding_node_waits_while_the_leader_reports_a_delay(
     make: Callable[..., World], send: Callable[[World, WorldNode], Client]
 ) -> None:
     world = make()
@@ -200,14 +200,14 @@ def test_another_node_waits_as_long_as_the_leader_says_that_it_is_busy(
     world.run_until(lambda: asked)
     busy = Forwarded(leader.proposer.requests._responder, other.name, ForwardResponse, asked[0][2], 1)
     for _ in range(20):
-        world.run(1.3)  # a busy node is late
+        world.run(1.3)  # a busy node reports late
         busy.postpone()
     assert client.ended == 0
     world.run(2 * world.timeout_s)
     assert outcome(client) in {"TIMEOUT", "CLUSTERDOWN"}
 
 
-def test_a_new_leader_runs_nothing_before_an_entry_of_its_own_term_is_applied(make: Callable[..., World]) -> None:
+def test_a_new_leader_executes_nothing_before_an_entry_of_its_term_is_applied(make: Callable[..., World]) -> None:
     world = make()
     old = world.leader()
     world.settle(0.3)
@@ -224,26 +224,26 @@ def test_a_new_leader_runs_nothing_before_an_entry_of_its_own_term_is_applied(ma
     idle(world)
 
 
-def spoiled_by(world: World, node: WorldNode, monkeypatch: pytest.MonkeyPatch, spoiling: bytes) -> None:
-    """`node` has a damaged record that the command with this key needs."""
+def corrupted_for(world: World, node: WorldNode, monkeypatch: pytest.MonkeyPatch, spoiling: bytes) -> None:
+    """Gives `node` a corrupt record that the command with this key needs."""
     run = node.machine.run
 
     def fails(now_ms: int, runs: list[Any], body: list[memoryview], **_: Any) -> Any:
         commands = [args for each in runs if isinstance(each, Ops) for args in each.commands]
         if [b"ADD", spoiling] in commands:
-            raise DamagedCommand(commands.index([b"ADD", spoiling]), Damaged(world.root, 7, "it is damaged"))
+            raise CommandHitCorruption(commands.index([b"ADD", spoiling]), Damaged(world.root, 7, "it is damaged"))
         return run(now_ms, runs, body)
 
     monkeypatch.setattr(node.machine, "run", fails)
 
 
-def test_alone_a_command_that_needs_what_is_damaged_is_answered_with_an_error_and_the_others_run(
+def test_on_a_single_replica_only_the_command_that_needs_a_corrupt_record_fails(
     make: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = make(1)
     leader = world.leader()
     world.settle(0.3)
-    spoiled_by(world, leader, monkeypatch, b"bad")
+    corrupted_for(world, leader, monkeypatch, b"bad")
     clients = [writes(world, leader, ids) for ids in ([b"1", b"2"], [b"3", b"bad", b"4"], [b"5"])]
     plain = writes(world, leader, [b"6"], plain=True)
     world.settle(0.3)
@@ -254,9 +254,7 @@ def test_alone_a_command_that_needs_what_is_damaged_is_answered_with_an_error_an
     idle(world)
 
 
-def test_a_fault_in_a_read_costs_its_client_the_reply_and_nobody_the_leader(
-    make: Callable[..., World], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_bug_in_a_read_fails_only_that_read(make: Callable[..., World], monkeypatch: pytest.MonkeyPatch) -> None:
     world = make(3)
     leader = world.leader()
     other = next(node for node in world.nodes.values() if node is not leader)
@@ -271,26 +269,26 @@ def test_a_fault_in_a_read_costs_its_client_the_reply_and_nobody_the_leader(
     assert world.leader() is leader
 
 
-def test_what_a_leader_cannot_run_for_damage_is_run_by_the_next(
+def test_a_command_that_hits_corruption_is_executed_by_the_next_leader(
     make: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = make()
     leader = world.leader()
     world.settle(0.3)
-    spoiled_by(world, leader, monkeypatch, b"bad")
+    corrupted_for(world, leader, monkeypatch, b"bad")
     clients = [writes(world, node, [node.name.encode(), b"bad"]) for node in world.nodes.values()]
     world.run(0.1)
     late = writes(world, leader, [b"late"])
     world.run(0.1)
     assert not any(client.ended for client in (*clients, late))
-    leader.group.transfer(world.followers()[0].name)  # as its replica does
+    leader.group.transfer(world.followers()[0].name)  # as `Replica` does
     world.settle(1.5)
     assert {outcome(client) for client in (*clients, late)} == {"applied"}
     assert sorted(leader.machine.ops) == sorted([b"a", b"b", b"c", b"bad", b"bad", b"bad", b"late"])
     idle(world)
 
 
-def test_stamps_of_watched_keys_end_with_the_lead(make: Callable[..., World]) -> None:
+def test_versions_of_watched_keys_end_with_the_leadership(make: Callable[..., World]) -> None:
     world = make()
     leader = world.leader()
     world.settle(0.3)
@@ -317,7 +315,7 @@ def test_writes_on_other_nodes_reach_the_leader_in_order_and_are_answered(make: 
     idle(world)
 
 
-def test_a_forwarded_batch_is_known_to_be_applied_from_the_own_log_when_the_leader_dies(
+def test_the_local_log_shows_that_a_forwarded_batch_was_applied_when_the_leader_dies(
     make: Callable[..., World],
 ) -> None:
     world = make()
@@ -336,7 +334,7 @@ def test_a_forwarded_batch_is_known_to_be_applied_from_the_own_log_when_the_lead
 
 
 @pytest.mark.parametrize("first", ["the log", "the link"])
-def test_replies_that_are_too_long_for_the_log_are_lost_with_the_link_to_the_leader(
+def test_replies_too_large_for_the_log_are_lost_with_the_link_to_the_leader(
     make: Callable[..., World], monkeypatch: pytest.MonkeyPatch, first: str
 ) -> None:
     monkeypatch.setattr("respkv.shard.protocol.entry.REPLIES_BYTES_MAX", 1)
@@ -361,7 +359,7 @@ def test_replies_that_are_too_long_for_the_log_are_lost_with_the_link_to_the_lea
     idle(world)
 
 
-def test_a_batch_that_a_dead_leader_lost_is_proposed_again_by_its_origin_alone(make: Callable[..., World]) -> None:
+def test_a_batch_lost_with_its_leader_is_retried_only_by_its_origin(make: Callable[..., World]) -> None:
     world = make()
     leader = world.leader()
     world.settle(0.3)
@@ -405,7 +403,7 @@ def test_a_batch_forwarded_to_a_leader_that_steps_down_before_it_proposes_is_app
     idle(world)
 
 
-def test_batches_keep_their_order_over_a_change_of_the_leader(make: Callable[..., World]) -> None:
+def test_batches_keep_their_order_across_a_leader_change(make: Callable[..., World]) -> None:
     for seed in range(5):
         world = make(seed=seed)
         world.timeout_s = 5.0
@@ -427,7 +425,7 @@ def test_batches_keep_their_order_over_a_change_of_the_leader(make: Callable[...
         assert origin.machine.ops == [b"%02d" % n for n in range(40)]
 
 
-def test_batches_keep_their_order_through_an_offer_of_the_lead_that_nobody_takes(make: Callable[..., World]) -> None:
+def test_batches_keep_their_order_across_a_failed_leadership_transfer(make: Callable[..., World]) -> None:
     world = make()
     leader = world.leader()
     world.settle(0.3)
@@ -444,7 +442,7 @@ def test_batches_keep_their_order_through_an_offer_of_the_lead_that_nobody_takes
     assert {outcome(client) for client in clients} == {"applied"}
 
 
-def test_a_batch_lost_with_its_link_is_never_applied_behind_a_later_one(make: Callable[..., World]) -> None:
+def test_a_batch_lost_with_its_link_is_never_applied_after_a_later_one(make: Callable[..., World]) -> None:
     world = make()
     leader = world.leader()
     world.settle(0.3)
@@ -464,7 +462,7 @@ def test_a_batch_lost_with_its_link_is_never_applied_behind_a_later_one(make: Ca
         assert outcome(first) in {"CLUSTERDOWN", "TIMEOUT"}
 
 
-def test_what_is_less_than_a_batch_lost_with_its_link_does_not_wait_for_that(make: Callable[..., World]) -> None:
+def test_a_smaller_batch_does_not_wait_for_one_lost_with_its_link(make: Callable[..., World]) -> None:
     world = make()
     leader = world.leader()
     world.settle(0.3)
@@ -479,7 +477,7 @@ def test_what_is_less_than_a_batch_lost_with_its_link_does_not_wait_for_that(mak
     assert outcome(behind) == "applied"
 
 
-def test_a_batch_lost_with_its_link_is_not_proposed_behind_a_long_one_that_was_found_in_the_log(
+def test_a_batch_lost_with_its_link_is_not_retried_after_a_large_one_found_in_the_log(
     make: Callable[..., World],
 ) -> None:
     world = make()
@@ -503,7 +501,7 @@ def test_a_batch_lost_with_its_link_is_not_proposed_behind_a_long_one_that_was_f
     idle(world)
 
 
-def test_a_long_batch_lost_with_its_link_is_not_proposed_behind_one_whose_outcome_was_not_told_in_time(
+def test_a_large_batch_lost_with_its_link_is_not_retried_after_one_that_timed_out(
     make: Callable[..., World],
 ) -> None:
     world = make()
@@ -513,7 +511,7 @@ def test_a_long_batch_lost_with_its_link_is_not_proposed_behind_one_whose_outcom
     world.intercept = lambda source, target, message: message[0] not in {FORWARD, FORWARD_LONG}
     first = Client(origin.name, [b"first"])
     origin.proposer.batcher.join(first)
-    origin.proposer.batcher.put(0, b"first", b"v" * (30 << 20))  # has more time
+    origin.proposer.batcher.put(0, b"first", b"v" * (30 << 20))  # a larger batch has a later deadline
     world.run(0.02)
     world.relink(leader.name, origin.name)
     held = {FORWARDED, APPEND}  # so that it is not found in the log, either
@@ -530,7 +528,7 @@ def test_a_long_batch_lost_with_its_link_is_not_proposed_behind_one_whose_outcom
     assert outcome(first) == "CLUSTERDOWN"
 
 
-def test_however_many_batches_were_lost_with_their_link_others_go(make: Callable[..., World]) -> None:
+def test_batches_lost_with_their_link_do_not_block_later_ones(make: Callable[..., World]) -> None:
     world = make()
     leader = world.leader()
     world.settle(0.3)
@@ -547,10 +545,10 @@ def test_however_many_batches_were_lost_with_their_link_others_go(make: Callable
     assert outcome(behind) == "applied"
 
 
-def test_a_batch_lost_with_its_leader_is_not_given_up_for_a_later_one_that_was_refused(
+def test_a_batch_lost_with_its_leader_is_still_retried_after_a_later_one_was_refused(
     make: Callable[..., World],
 ) -> None:
-    """The leader's node is back before anybody noticed; what it is sent as if it still led is not applied either."""
+    """The leader restarts before anyone notices, and refuses the next batch that is sent to it as the leader."""
     world = make()
     leader = world.leader()
     world.settle(0.3)
@@ -572,9 +570,7 @@ def test_a_batch_lost_with_its_leader_is_not_given_up_for_a_later_one_that_was_r
 
 
 @pytest.mark.parametrize("fate", ["killed", "killed twice", "hanging"])
-def test_scripts_outlive_one_killed_leader_and_none_that_they_may_have_made_hang(
-    make: Callable[..., World], fate: str
-) -> None:
+def test_scripts_are_retried_after_one_leader_crash_but_not_after_a_hang(make: Callable[..., World], fate: str) -> None:
     world = make(5)
     leader = world.leader()
     world.settle(0.3)
@@ -604,7 +600,7 @@ def test_scripts_outlive_one_killed_leader_and_none_that_they_may_have_made_hang
 # --- deadlines ---
 
 
-def test_without_a_leader_a_write_waits_and_is_then_refused_as_not_applied(make: Callable[..., World]) -> None:
+def test_without_a_leader_a_write_waits_and_then_fails_as_not_applied(make: Callable[..., World]) -> None:
     world = make()
     world.leader()
     world.settle(0.3)
@@ -632,7 +628,7 @@ def test_a_write_that_waits_for_a_leader_is_applied_when_there_is_one(make: Call
     assert {outcome(client) for client in clients} == {"applied"}
 
 
-def test_a_proposal_without_a_majority_ends_as_may_have_been_applied_and_may_be_so(make: Callable[..., World]) -> None:
+def test_a_proposal_without_a_majority_times_out_and_may_still_be_applied(make: Callable[..., World]) -> None:
     world = make()
     leader = world.leader()
     world.settle(0.3)
@@ -650,7 +646,7 @@ def test_a_proposal_without_a_majority_ends_as_may_have_been_applied_and_may_be_
     idle(world)
 
 
-def test_a_forwarded_batch_whose_answer_never_comes_ends_as_may_have_been_applied(make: Callable[..., World]) -> None:
+def test_a_forwarded_batch_without_a_response_times_out(make: Callable[..., World]) -> None:
     world = make()
     world.leader()
     world.settle(0.3)
@@ -662,7 +658,7 @@ def test_a_forwarded_batch_whose_answer_never_comes_ends_as_may_have_been_applie
     idle(world)
 
 
-def test_a_leader_owes_other_nodes_the_outcome_of_what_they_forwarded(make: Callable[..., World]) -> None:
+def test_a_leader_tracks_that_other_nodes_await_outcomes(make: Callable[..., World]) -> None:
     world = make()
     leader = world.leader()
     world.settle(0.3)
@@ -679,7 +675,7 @@ def test_a_leader_owes_other_nodes_the_outcome_of_what_they_forwarded(make: Call
 
 
 @pytest.mark.parametrize("resource", ["disk", "files"])
-def test_a_limit_of_the_leader_refuses_what_is_forwarded(make: Callable[..., World], resource: Any) -> None:
+def test_admission_control_on_the_leader_refuses_forwarded_writes(make: Callable[..., World], resource: Any) -> None:
     world = make()
     leader = world.leader()
     world.settle(0.3)
@@ -692,20 +688,20 @@ def test_a_limit_of_the_leader_refuses_what_is_forwarded(make: Callable[..., Wor
     idle(world)
 
 
-def test_a_nearly_full_disk_of_the_leader_refuses_what_adds_and_takes_what_others_have_forwarded_with_it(
+def test_a_nearly_full_leader_refuses_additions_and_admits_the_rest_of_the_batch(
     make: Callable[..., World],
 ) -> None:
-    """In one message and in many, at once and behind one another: in their order."""
+    """Admitted commands keep their order, in one message or many, whether sent together or one after the other."""
     world = make()
     leader = world.leader()
     world.settle(0.3)
     leader.proposer.refuse("disk", Refusal(errors.misconf("no room"), Growth.ADDS))
     origin = world.followers()[0]
     adds, removes = [], []
-    for n in range(20):  # "ADD" is no command of clients, and grows as little as the system's own removals
+    for n in range(20):  # "ADD" is not a client command, so it has the small growth of internal removals
         adds.append(writes(world, origin, [b"put %d" % n], plain=True))
         removes.append(writes(world, origin, [b"%d" % n]))
-        if n:  # the first refusal is told before anything follows
+        if n:  # the first refusal arrives before any later batch is sent
             world.run(0.0005)
         else:
             world.settle(0.3)
@@ -723,7 +719,7 @@ def test_a_nearly_full_disk_of_the_leader_refuses_what_adds_and_takes_what_other
 # --- snapshots ---
 
 
-def test_a_snapshot_ends_what_is_under_way_as_may_have_been_applied_and_nothing_hangs(
+def test_a_snapshot_ends_in_flight_batches_with_an_unknown_outcome(
     make: Callable[..., World],
 ) -> None:
     world = make()
@@ -752,7 +748,7 @@ def test_a_snapshot_ends_what_is_under_way_as_may_have_been_applied_and_nothing_
     idle(world)
 
 
-def test_a_snapshot_ends_what_this_node_proposed_and_what_it_forwarded_waits_for_the_leaders_word(
+def test_a_snapshot_ends_local_proposals_while_forwarded_batches_await_the_leader(
     make: Callable[..., World],
 ) -> None:
     world = make()
@@ -779,10 +775,10 @@ def test_a_snapshot_ends_what_this_node_proposed_and_what_it_forwarded_waits_for
     idle(world)
 
 
-def test_a_leader_that_lost_its_state_says_nothing_of_what_nodes_with_a_replica_forwarded(
+def test_a_leader_that_lost_its_state_does_not_respond_to_forwarding_replicas(
     make: Callable[..., World],
 ) -> None:
-    """Their own logs tell them, as if it had died: their clients see no error."""
+    """Those nodes find the outcome in their own logs, as after a leader crash, so their clients see no error."""
     world = make()
     leader = world.leader()
     world.settle(0.3)
@@ -800,7 +796,7 @@ def test_a_leader_that_lost_its_state_says_nothing_of_what_nodes_with_a_replica_
 
 
 @pytest.mark.parametrize("first", ["the snapshot", "the link"])
-def test_a_forwarded_batch_of_which_nobody_can_tell_any_more_is_unknown_at_once(
+def test_a_forwarded_batch_fails_immediately_when_no_node_can_know_its_outcome(
     make: Callable[..., World], first: str
 ) -> None:
     world = make()
@@ -820,7 +816,7 @@ def test_a_forwarded_batch_of_which_nobody_can_tell_any_more_is_unknown_at_once(
     idle(world)
 
 
-def test_a_forwarded_batch_that_a_snapshot_may_hold_is_not_proposed_again_in_a_later_term(
+def test_a_forwarded_batch_that_a_snapshot_may_contain_is_not_retried_in_a_later_term(
     make: Callable[..., World],
 ) -> None:
     world = make()
@@ -847,7 +843,7 @@ def _hold(held: list[tuple[str, str, Any]], source: str, target: str, message: A
 
 
 @pytest.mark.parametrize("leads", [True, False])
-def test_a_second_batch_is_under_way_only_if_it_holds_as_much_as_the_first(
+def test_a_second_batch_is_in_flight_only_if_it_is_as_large_as_the_first(
     make: Callable[..., World], leads: bool
 ) -> None:
     world = make()

@@ -1,4 +1,4 @@
-"""Reads by way of the proposer: none is stale, none overtakes another, each is answered once."""
+"""Reads through the shard handle: none is stale, none overtakes another, and each is answered once."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[.
 
 
 @pytest.mark.parametrize("lease", [True, False])
-def test_a_read_anywhere_sees_every_write_answered_before_it(make: Callable[..., World], lease: bool) -> None:
+def test_a_read_on_any_node_sees_every_write_acknowledged_before_it(make: Callable[..., World], lease: bool) -> None:
     world = make(seed=3, lease=lease)
     world.leader()
     for n in range(30):
@@ -49,7 +49,7 @@ def test_a_read_anywhere_sees_every_write_answered_before_it(make: Callable[...,
     idle(world)
 
 
-def test_under_the_lease_a_read_is_served_at_once_and_without_it_after_a_majority_has_answered(
+def test_a_read_is_served_immediately_with_the_lease_and_after_a_quorum_check_without_it(
     make: Callable[..., World],
 ) -> None:
     world = make()
@@ -66,7 +66,7 @@ def test_under_the_lease_a_read_is_served_at_once_and_without_it_after_a_majorit
     assert 0 < other.now - before < 0.02
 
 
-def test_without_the_lease_an_answer_that_was_under_way_before_the_read_confirms_nothing(
+def test_an_ack_sent_before_the_read_does_not_confirm_leadership(
     make: Callable[..., World],
 ) -> None:
     world = make(lease=False)
@@ -85,7 +85,7 @@ def test_without_the_lease_an_answer_that_was_under_way_before_the_read_confirms
 
 
 @pytest.mark.parametrize("lease", [True, False])
-def test_a_deposed_leader_that_does_not_know_it_yet_answers_no_read(make: Callable[..., World], lease: bool) -> None:
+def test_a_deposed_leader_that_does_not_know_it_yet_serves_no_read(make: Callable[..., World], lease: bool) -> None:
     world = make(lease=lease)
     old = world.leader()
     world.settle(0.3)
@@ -96,13 +96,13 @@ def test_a_deposed_leader_that_does_not_know_it_yet_answers_no_read(make: Callab
     client = writes(world, new, [b"x"])
     world.run(0.2)
     assert outcome(client) == "applied"
-    stale = reads(old)  # it stands still, but the read would be the first thing it does
+    stale = reads(old)  # it is paused, but would serve the read first on resuming
     assert stale.ended == 0
     world.settle(4)
     assert stale.answers[0] == 1
 
 
-def test_a_read_that_waits_goes_into_the_next_batch_before_its_writes(make: Callable[..., World]) -> None:
+def test_a_waiting_read_joins_the_next_batch_ahead_of_its_writes(make: Callable[..., World]) -> None:
     world = make(lease=False)
     leader = world.leader()
     world.settle(0.3)
@@ -114,7 +114,7 @@ def test_a_read_that_waits_goes_into_the_next_batch_before_its_writes(make: Call
     assert (read.answers, write.answers, after.answers) == ({0: 0}, {0: 1}, {0: 1})
 
 
-def test_a_forwarded_read_keeps_its_place_before_the_write_behind_it(make: Callable[..., World]) -> None:
+def test_a_forwarded_read_stays_ahead_of_the_following_write(make: Callable[..., World]) -> None:
     for lease in (True, False):
         world = make(lease=lease)
         world.leader()
@@ -129,7 +129,7 @@ def test_a_forwarded_read_keeps_its_place_before_the_write_behind_it(make: Calla
 
 @pytest.mark.parametrize("in_one_turn", [True, False])
 @pytest.mark.parametrize("plain", [True, False])
-def test_a_read_whose_answer_is_lost_does_not_see_the_write_behind_it(
+def test_a_read_whose_response_is_lost_does_not_see_the_following_write(
     make: Callable[..., World], in_one_turn: bool, plain: bool
 ) -> None:
     world = make()
@@ -149,7 +149,7 @@ def test_a_read_whose_answer_is_lost_does_not_see_the_write_behind_it(
     assert outcome(write) == "applied"
 
 
-def test_a_node_that_comes_to_lead_answers_what_it_has_asked_of_another(make: Callable[..., World]) -> None:
+def test_a_new_leader_serves_the_reads_that_it_had_forwarded(make: Callable[..., World]) -> None:
     world = make()
     leader = world.leader()
     world.settle(0.3)
@@ -166,7 +166,7 @@ def test_a_node_that_comes_to_lead_answers_what_it_has_asked_of_another(make: Ca
     assert outcome(write) == "applied"
 
 
-def test_the_place_of_a_read_that_was_answered_elsewhere_may_fail(make: Callable[..., World]) -> None:
+def test_a_forwarded_request_may_fail_after_one_of_its_reads_was_served_elsewhere(make: Callable[..., World]) -> None:
     world = make(lease=False)
     leader = world.leader()
     world.settle(0.3)
@@ -187,7 +187,7 @@ def test_the_place_of_a_read_that_was_answered_elsewhere_may_fail(make: Callable
     assert outcome(late) == "TIMEOUT"
 
 
-def test_a_long_write_waits_for_the_reads_before_it(make: Callable[..., World]) -> None:
+def test_a_large_write_waits_for_earlier_reads(make: Callable[..., World]) -> None:
     world = make(lease=False)
     leader = world.leader()
     world.settle(0.3)
@@ -207,7 +207,7 @@ def test_a_long_write_waits_for_the_reads_before_it(make: Callable[..., World]) 
 
 @pytest.mark.parametrize("lease", [True, False])
 @pytest.mark.parametrize("on_leader", [True, False])
-def test_a_read_in_doubt_is_answered_by_an_entry_in_its_place(
+def test_a_read_that_needs_the_log_is_served_in_order_by_an_entry(
     make: Callable[..., World], monkeypatch: pytest.MonkeyPatch, lease: bool, on_leader: bool
 ) -> None:
     world = make(lease=lease)
@@ -230,7 +230,7 @@ def test_a_read_in_doubt_is_answered_by_an_entry_in_its_place(
     idle(world)
 
 
-def test_a_read_in_doubt_that_had_to_wait_goes_before_what_its_client_wrote_behind_it(
+def test_a_waiting_read_that_needs_the_log_precedes_later_writes_of_its_client(
     make: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = make()
@@ -256,7 +256,7 @@ def test_a_read_in_doubt_that_had_to_wait_goes_before_what_its_client_wrote_behi
     idle(world)
 
 
-def test_a_read_does_not_overtake_one_that_waits(make: Callable[..., World]) -> None:
+def test_a_read_does_not_overtake_a_waiting_read(make: Callable[..., World]) -> None:
     world = make()
     leader = world.leader()
     world.settle(0.3)
@@ -270,7 +270,7 @@ def test_a_read_does_not_overtake_one_that_waits(make: Callable[..., World]) -> 
     assert reads(leader).ended == 1
 
 
-def test_what_another_node_asks_behind_a_read_in_doubt_does_not_overtake_it(
+def test_forwarded_reads_do_not_overtake_one_that_needs_the_log(
     make: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = make()
@@ -296,8 +296,8 @@ def test_what_another_node_asks_behind_a_read_in_doubt_does_not_overtake_it(
     idle(world)
 
 
-def test_a_read_that_goes_into_an_entry_is_known_to_be_on_its_way(make: Callable[..., World]) -> None:
-    """Else one behind it, answered at once when the lease is back, would see less."""
+def test_a_read_that_joins_an_entry_counts_as_in_flight(make: Callable[..., World]) -> None:
+    """Otherwise a later read, answered immediately once the lease is back, would see an older state."""
     world = make()
     leader = world.leader()
     world.settle(0.3)
@@ -314,7 +314,7 @@ def test_a_read_that_goes_into_an_entry_is_known_to_be_on_its_way(make: Callable
     idle(world)
 
 
-def test_a_read_without_a_leader_ends_at_its_deadline(make: Callable[..., World]) -> None:
+def test_a_read_without_a_leader_fails_at_its_deadline(make: Callable[..., World]) -> None:
     world = make()
     world.leader()
     world.settle(0.3)
@@ -326,7 +326,7 @@ def test_a_read_without_a_leader_ends_at_its_deadline(make: Callable[..., World]
     idle(world)
 
 
-def test_reads_sent_to_a_leader_that_dies_are_asked_again(make: Callable[..., World]) -> None:
+def test_reads_sent_to_a_leader_that_dies_are_retried(make: Callable[..., World]) -> None:
     world = make()
     leader = world.leader()
     world.settle(0.3)
@@ -339,7 +339,7 @@ def test_reads_sent_to_a_leader_that_dies_are_asked_again(make: Callable[..., Wo
     assert outcome(client) == "applied"
 
 
-def test_a_read_sent_to_a_leader_that_stands_still_is_asked_again_when_there_is_another(
+def test_a_read_sent_to_a_paused_leader_is_retried_at_the_next_leader(
     make: Callable[..., World],
 ) -> None:
     world = make()
@@ -354,10 +354,10 @@ def test_a_read_sent_to_a_leader_that_stands_still_is_asked_again_when_there_is_
     assert world.has_link(origin.name, leader.name)
 
 
-def test_reads_in_an_entry_whose_outcome_the_leader_does_not_learn_are_asked_again(
+def test_reads_in_an_entry_with_an_unknown_outcome_are_retried(
     make: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its data were damaged, say. What writes cannot be told (`-TIMEOUT`, may have been applied), reads can: anew."""
+    """This happens after corruption, for example. Writes then get `-TIMEOUT`, but reads can be retried."""
     world = make()
     leader = world.leader()
     world.settle(0.3)
@@ -378,7 +378,7 @@ def test_reads_in_an_entry_whose_outcome_the_leader_does_not_learn_are_asked_aga
 
 
 @pytest.mark.parametrize("lease", [True, False])
-def test_a_long_value_for_which_there_is_no_descriptor_is_an_error_of_its_read_alone(
+def test_a_missing_file_descriptor_fails_only_the_read_of_the_large_value(
     make: Callable[..., World], monkeypatch: pytest.MonkeyPatch, lease: bool
 ) -> None:
     world = make(lease=lease)
@@ -404,7 +404,7 @@ def test_a_long_value_for_which_there_is_no_descriptor_is_an_error_of_its_read_a
     [(ForwardResponse, (FORWARDED, 0, 7, FAILED, "error")), (ReadResponse, (READ_DONE, 0, 7, REFUSED, ("b", 3)))],
     ids=["writes", "reads"],
 )
-def test_what_has_failed_takes_no_parts_of_long_values_along(kind: type[Response], told: tuple[Any, ...]) -> None:
+def test_a_failure_response_carries_no_parts_of_large_values(kind: type[Response], told: tuple[Any, ...]) -> None:
     leadership, send = MagicMock(shard=0), MagicMock()
     leadership.leader.return_value = ("b", 3)
     part = Forwarded(Responder(leadership, ServerHooks(), send), "c", kind, 7, 2)

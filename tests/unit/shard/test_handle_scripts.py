@@ -47,7 +47,7 @@ def test_a_script_survives_a_transfer_that_completes_before_the_old_leader_refus
     assert followers[0].machine.ops == [b"script"]
 
 
-def test_an_earlier_transfer_does_not_vouch_for_a_leader_that_hangs(make: Callable[..., World]) -> None:
+def test_an_earlier_transfer_does_not_excuse_a_leader_that_hangs(make: Callable[..., World]) -> None:
     world = make()
     first = world.leader()
     world.settle(0.3)

@@ -1,4 +1,4 @@
-"""The proposer under any order of events: whatever breaks, clients are told the truth."""
+"""The shard handle under random faults: every outcome reported to a client is correct."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.unit.raft.test_group_faults import FAULTS, inflict, memory_directory,
 
 
 class Trial:
-    """One seed: clients write and read everywhere while things break; then everything they were told is checked."""
+    """One seed: clients write and read on all nodes during faults, and then all their replies are checked."""
 
     def __init__(self, seed: int, root: Path) -> None:
         self.rng = random.Random(seed)
@@ -31,7 +31,7 @@ class Trial:
         world.sync_s = self.rng.choice(((0.0005, 0.004), (0.001, 0.05)))
 
     def acknowledged(self) -> int:
-        """How much was applied as far as any client knows."""
+        """Returns how much is applied according to the replies that clients have received."""
         known = [v for client, _, _ in self.writers if client.ended for v in client.answers.values()]
         return max((value for value in known if isinstance(value, int)), default=0)
 
@@ -113,7 +113,9 @@ def one_seed(seed: int, root: Path) -> None:
 SEEDS_MIN = 20
 
 
-def test_whatever_breaks_every_client_is_told_the_truth_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_client_gets_one_correct_outcome_under_any_faults(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(Clock, "now", Clock.now)
     root, end = memory_directory(tmp_path), time.monotonic() + 12.0
     for seed in range(300):

@@ -1,4 +1,4 @@
-"""The proposer of a node that holds no replica of the shard."""
+"""The shard handle on a node that holds no replica of the shard."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tests.support.worlds import outcome
 APPLIED, REFUSED, FAILED = 0, 1, 2
 
 
-class Outside:
-    """A proposer without a group, whose messages are kept."""
+class NonReplica:
+    """A handle without a Raft group, which records the messages that it sends."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -50,8 +50,8 @@ class Outside:
         self.proposer.pump()
 
 
-def test_without_a_replica_one_batch_at_a_time_goes_to_the_likely_leader(monkeypatch: pytest.MonkeyPatch) -> None:
-    outside = Outside()
+def test_one_batch_at_a_time_goes_to_the_presumed_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    outside = NonReplica()
     first, second = outside.write(b"1"), outside.write(b"2")
     assert [(peer, message[:2], message[3]) for peer, message in outside.sent] == [("a", (FORWARD, 0), -1)]
     request = outside.sent[0][1][2]
@@ -66,8 +66,8 @@ def test_without_a_replica_one_batch_at_a_time_goes_to_the_likely_leader(monkeyp
     assert outside.proposer.pending_bytes == 0
 
 
-def test_an_answer_to_a_request_that_is_over_is_ignored() -> None:
-    outside = Outside()
+def test_a_response_to_a_finished_request_is_ignored() -> None:
+    outside = NonReplica()
     client = outside.write(b"1")
     request = outside.sent[0][1][2]
     outside.turn(6)
@@ -78,8 +78,8 @@ def test_an_answer_to_a_request_that_is_over_is_ignored() -> None:
     assert outside.proposer.pending_bytes == 0
 
 
-def test_without_a_replica_a_lost_link_ends_the_batch_as_may_have_been_applied_and_reads_go_elsewhere() -> None:
-    outside = Outside()
+def test_a_lost_link_times_out_the_batch_and_redirects_reads() -> None:
+    outside = NonReplica()
     client = outside.write(b"1")
     read = Client("x", [b"r"])
     outside.proposer.read(read, 0, [b"READ"])
@@ -93,8 +93,8 @@ def test_without_a_replica_a_lost_link_ends_the_batch_as_may_have_been_applied_a
     assert read.answers == {0: 7}
 
 
-def test_a_write_and_a_read_that_are_refused_together_skip_nobody() -> None:
-    outside = Outside()
+def test_a_write_and_a_read_refused_together_skip_no_replica() -> None:
+    outside = NonReplica()
     outside.proposer.read(Client("x", [b"r"]), 0, [b"READ"])
     outside.write(b"1")
     for kind, (_, message) in zip((FORWARDED, READ_DONE), outside.sent.copy(), strict=True):
@@ -103,9 +103,9 @@ def test_a_write_and_a_read_that_are_refused_together_skip_nobody() -> None:
     assert [peer for peer, _ in outside.sent] == ["a", "a", "b", "b"]
 
 
-def moved_on() -> tuple[Outside, Client]:
-    """A batch is with `a`, which has just said that `c` leads now."""
-    outside = Outside()
+def moved_on() -> tuple[NonReplica, Client]:
+    """Sets up a batch in flight to `a`, which has just named `c` as the leader."""
+    outside = NonReplica()
     client = outside.write(b"1")
     outside.proposer.read(Client("x", [b"r"]), 0, [b"READ"])
     outside.proposer.pump()
@@ -114,7 +114,7 @@ def moved_on() -> tuple[Outside, Client]:
     return outside, client
 
 
-def test_a_batch_is_lost_with_the_node_that_it_went_to_and_nothing_waits_behind_it() -> None:
+def test_a_batch_fails_with_the_link_to_its_target_and_blocks_nothing() -> None:
     outside, first = moved_on()
     outside.links.discard("a")
     outside.proposer.link_lost("a")
@@ -126,7 +126,7 @@ def test_a_batch_is_lost_with_the_node_that_it_went_to_and_nothing_waits_behind_
     assert outside.proposer.pending_bytes == 0
 
 
-def test_a_batch_is_not_lost_with_another_node_that_is_believed_to_lead() -> None:
+def test_a_batch_survives_a_lost_link_to_another_presumed_leader() -> None:
     outside, client = moved_on()
     outside.links.discard("c")
     outside.proposer.link_lost("c")
@@ -135,8 +135,8 @@ def test_a_batch_is_not_lost_with_another_node_that_is_believed_to_lead() -> Non
     assert outcome(client) == "applied"
 
 
-def test_a_read_does_not_end_with_an_older_one_that_was_asked_with_it() -> None:
-    outside = Outside()
+def test_a_read_does_not_time_out_with_an_older_one_in_the_same_request() -> None:
+    outside = NonReplica()
     old, new = Client("x", [b"1"]), Client("x", [b"2"])
     outside.proposer.read(old, 0, [b"READ", b"1"])
     outside.turn(outside.proposer.timeout_s - 0.2)
@@ -151,8 +151,8 @@ def test_a_read_does_not_end_with_an_older_one_that_was_asked_with_it() -> None:
     assert (old.ended, new.answers) == (1, {0: 7})
 
 
-def test_a_read_is_not_answered_before_one_that_is_asked_again() -> None:
-    outside = Outside()
+def test_a_read_is_not_answered_before_one_that_is_retried() -> None:
+    outside = NonReplica()
     reads = [Client("x", [b"%d" % number]) for number in range(4)]
     for read in reads[:2]:
         outside.proposer.read(read, 0, [b"READ", read.ids[0]])
@@ -160,7 +160,7 @@ def test_a_read_is_not_answered_before_one_that_is_asked_again() -> None:
     outside.proposer.read(reads[2], 0, [b"READ", b"2"])
     outside.proposer.pump()
     assert [message[4] for _, message in outside.sent] == [[[b"READ", b"0"], [b"READ", b"1"]]]
-    outside.proposer.receive("a", [READ_DONE, 0, outside.sent[-1][1][2], APPLIED, [0]])  # the second was too much
+    outside.proposer.receive("a", [READ_DONE, 0, outside.sent[-1][1][2], APPLIED, [0]])  # the second reply did not fit
     outside.proposer.pump()
     outside.proposer.read(reads[3], 0, [b"READ", b"3"])
     outside.proposer.pump()
@@ -168,13 +168,13 @@ def test_a_read_is_not_answered_before_one_that_is_asked_again() -> None:
     outside.proposer.receive("a", [READ_DONE, 0, outside.sent[-1][1][2], REFUSED, ["c", 9]])
     outside.proposer.pump()
     assert (outside.sent[2][0], outside.sent[2][1][4]) == ("c", [[b"READ", b"1"], [b"READ", b"2"], [b"READ", b"3"]])
-    outside.proposer.receive("a", [READ_DONE, 0, outside.sent[1][1][2], APPLIED, [8, 8]])  # not asked any more
+    outside.proposer.receive("a", [READ_DONE, 0, outside.sent[1][1][2], APPLIED, [8, 8]])  # that request is over
     outside.proposer.receive("c", [READ_DONE, 0, outside.sent[2][1][2], APPLIED, [1, 2, 3]])
     assert [read.answers for read in reads] == [{0: 0}, {0: 1}, {0: 2}, {0: 3}]
 
 
-def test_a_read_that_is_cut_from_an_answer_does_not_see_the_write_behind_it() -> None:
-    outside = Outside()
+def test_a_read_cut_from_a_response_does_not_see_the_following_write() -> None:
+    outside = NonReplica()
     first, second = Client("x", [b"1"]), Client("x", [b"2"])
     for client in (first, second):
         outside.proposer.read(client, 0, [b"READ"])
@@ -189,8 +189,8 @@ def test_a_read_that_is_cut_from_an_answer_does_not_see_the_write_behind_it() ->
     assert (second.answers, behind.answers) == ({0: 0}, {0: 1})
 
 
-def test_another_leader_is_asked_what_the_last_one_has_not_answered() -> None:
-    outside = Outside()
+def test_unanswered_reads_are_sent_to_the_next_leader() -> None:
+    outside = NonReplica()
     first, second = Client("x", [b"1"]), Client("x", [b"2"])
     outside.proposer.read(first, 0, [b"READ", b"1"])
     outside.proposer.pump()
@@ -203,14 +203,15 @@ def test_another_leader_is_asked_what_the_last_one_has_not_answered() -> None:
     assert (first.answers, second.answers) == ({0: 1}, {0: 2})
 
 
-def test_without_a_replica_a_node_that_cannot_be_reached_is_not_waited_for() -> None:
-    outside = Outside()
+def test_an_unreachable_node_is_skipped() -> None:
+    outside = NonReplica()
     outside.links = {"c"}
     client = outside.write(b"1")
     for _ in range(4):
         outside.turn()
     assert [peer for peer, _ in outside.sent] == ["c"]
-    outside.proposer.receive("c", [FORWARDED, 0, outside.sent[0][1][2], REFUSED, ["a", 3]])  # still believes in a
+    # `c` still takes `a` for the leader.
+    outside.proposer.receive("c", [FORWARDED, 0, outside.sent[0][1][2], REFUSED, ["a", 3]])
     outside.turn()
     for _ in range(6):
         outside.turn()
@@ -219,8 +220,8 @@ def test_without_a_replica_a_node_that_cannot_be_reached_is_not_waited_for() -> 
     assert outcome(client) == "applied"
 
 
-def test_nothing_reachable_ends_as_not_applied() -> None:
-    outside = Outside()
+def test_a_write_fails_as_not_applied_if_no_replica_is_reachable() -> None:
+    outside = NonReplica()
     outside.links = set()
     client = outside.write(b"1")
     for _ in range(60):

@@ -1,4 +1,4 @@
-"""Long values: pieces in the log, slices to the Bitcask log, parts back; whole or not there, whoever dies."""
+"""Large values are replicated in chunks, stored in slices and read in parts, and are atomic under any crash."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 from respkv.raft import chunking as raft_long
 from respkv.raft.messages import APPEND
-from respkv.shard.pipeline.reads import LongReads
+from respkv.shard.pipeline.reads import LargeReads
 from respkv.shard.protocol import large_values as shard_long
 from respkv.storage import Bitcask
 from respkv.storage.errors import Damaged
@@ -27,7 +27,7 @@ make = test_handle.make
 
 @pytest.fixture(autouse=True)
 def _small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is otherwise a MiB is 100 bytes here."""
+    """Scales 1 MiB down to 100 bytes."""
     monkeypatch.setattr(raft_long, "PIECE_BYTES", 100)
     monkeypatch.setattr(raft_long, "APPEND_BYTES", 400)
     monkeypatch.setattr(raft_long, "UNCOMMITTED_MAX", 1600)
@@ -37,7 +37,7 @@ def _small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def put(node: WorldNode, pairs: dict[bytes, int]) -> Client:
-    """A client sets each key to a value of so many bytes, all in one turn."""
+    """Sets each key to a value of the given size, from one client in one loop iteration."""
     client = Client(node.name, list(pairs))
     proposer = node.proposer
     assert proposer is not None
@@ -51,9 +51,7 @@ MIXED = {b"a": 10, b"b": 5_000, b"c": 99, b"d": 100, b"e": 1}
 
 
 @pytest.mark.parametrize("where", ["leader", "follower"])
-def test_long_values_among_short_ones_are_applied_together_on_every_replica(
-    make: Callable[..., World], where: str
-) -> None:
+def test_large_and_small_values_are_applied_together_on_every_replica(make: Callable[..., World], where: str) -> None:
     world = make(3)
     node = world.leader() if where == "leader" else world.followers()[0]
     client = put(node, MIXED)
@@ -66,7 +64,7 @@ def test_long_values_among_short_ones_are_applied_together_on_every_replica(
     idle(world)
 
 
-def test_pieces_go_out_only_as_fast_as_a_majority_stores_them(make: Callable[..., World]) -> None:
+def test_chunks_are_sent_only_as_fast_as_a_majority_stores_them(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
     world.intercept = lambda source, target, message: message[0] != APPEND or not message[7]
@@ -80,7 +78,7 @@ def test_pieces_go_out_only_as_fast_as_a_majority_stores_them(make: Callable[...
     assert outcome(client) == "applied"
 
 
-def test_a_value_that_its_leader_leaves_unfinished_is_proposed_again_as_a_whole(make: Callable[..., World]) -> None:
+def test_a_value_that_its_leader_leaves_unfinished_is_proposed_again_in_full(make: Callable[..., World]) -> None:
     world = make(3)
     follower, leader = world.followers()[0], world.leader()
     client = put(follower, {b"k": 20_000})
@@ -95,7 +93,7 @@ def test_a_value_that_its_leader_leaves_unfinished_is_proposed_again_as_a_whole(
     idle(world)
 
 
-def test_while_leadership_is_offered_nothing_is_appended_and_then_it_goes_on(make: Callable[..., World]) -> None:
+def test_appending_pauses_during_a_leadership_transfer_and_then_resumes(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
     client = put(leader, {b"k": 20_000})
@@ -113,9 +111,7 @@ def test_while_leadership_is_offered_nothing_is_appended_and_then_it_goes_on(mak
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_whatever_breaks_long_values_have_one_outcome_and_nothing_is_left_over(
-    make: Callable[..., World], seed: int
-) -> None:
+def test_large_values_have_one_outcome_and_leak_nothing_under_any_faults(make: Callable[..., World], seed: int) -> None:
     world = make(3, seed=seed)
     world.leader()
     rng, clients = world.rng, []
@@ -148,7 +144,7 @@ def test_whatever_breaks_long_values_have_one_outcome_and_nothing_is_left_over(
     idle(world)
 
 
-def test_while_a_slice_is_written_elsewhere_its_replica_has_nothing_to_do(
+def test_a_replica_is_idle_while_another_thread_writes_a_slice(
     make: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = make(3)
@@ -178,7 +174,7 @@ def test_while_a_slice_is_written_elsewhere_its_replica_has_nothing_to_do(
     idle(world)
 
 
-def test_a_last_piece_without_its_pieces_is_not_believed(make: Callable[..., World]) -> None:
+def test_a_last_chunk_without_its_earlier_chunks_is_rejected(make: Callable[..., World]) -> None:
     leader = make(1).leader()
     log = leader.group.log
     log.add(b"\x10piece", log.last_index + 1, leader.group.term)
@@ -187,10 +183,10 @@ def test_a_last_piece_without_its_pieces_is_not_believed(make: Callable[..., Wor
         raft_long.collect(log, log.last_index)
 
 
-def test_values_that_do_not_fit_their_body_are_refused() -> None:
+def test_values_that_do_not_match_their_body_are_rejected() -> None:
     runs: list[Any] = [shard_long.LongPut(0, b"k", 5)]
     for body in ([b"1234"], [b"123456"], [b"12345", b"6"], []):
-        with pytest.raises(ValueError, match=r"long value|belong to no value"):
+        with pytest.raises(ValueError, match=r"large value|belong to no value"):
             list(shard_long.values_of(runs, [memoryview(part) for part in body]))
     assert [b"".join(parts) for parts in shard_long.values_of(runs, [memoryview(b"12"), memoryview(b"345")])] == [
         b"12345"
@@ -236,7 +232,7 @@ def _small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("_small_slices")
-def test_a_value_written_in_slices_is_seen_when_it_is_whole_and_found_again(tmp_path: Path) -> None:
+def test_a_value_written_in_slices_is_visible_once_complete_and_after_a_restart(tmp_path: Path) -> None:
     value = bytes(range(256)) * 100
     with Bitcask(tmp_path) as cask:
         count = 0
@@ -259,7 +255,7 @@ def test_a_value_written_in_slices_is_seen_when_it_is_whole_and_found_again(tmp_
 
 
 @pytest.mark.usefixtures("_small_slices")
-def test_a_value_whose_writing_was_cut_short_anywhere_is_not_there(tmp_path: Path) -> None:
+def test_a_value_whose_write_was_interrupted_anywhere_is_absent(tmp_path: Path) -> None:
     for stop in range(10):
         path = tmp_path / str(stop)
         with Bitcask(path) as cask:
@@ -279,7 +275,7 @@ def test_a_value_whose_writing_was_cut_short_anywhere_is_not_there(tmp_path: Pat
 
 
 @pytest.mark.usefixtures("_small_slices")
-def test_a_flipped_bit_in_a_long_value_is_never_answered(tmp_path: Path) -> None:
+def test_a_large_value_with_a_flipped_bit_is_never_served(tmp_path: Path) -> None:
     with Bitcask(tmp_path) as cask:
         for job in begin_long(cask, b"long", bytes(20_000)):
             job()
@@ -299,15 +295,15 @@ def test_a_flipped_bit_in_a_long_value_is_never_answered(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("end", ["closed", "merged"])
-def test_a_damaged_value_is_damaged_whatever_became_of_its_file(tmp_path: Path, end: str) -> None:
-    """A replica that begins anew because of the first reader may have closed the log before the second comes to it."""
+def test_corruption_is_reported_even_after_the_file_was_closed(tmp_path: Path, end: str) -> None:
+    """The first read may trigger a repair that closes the file before the second read reaches it."""
     cask = Bitcask(tmp_path, segment_bytes=1 << 16)
     cask.put(b"long", bytes(20_000))
     finished = cask.files[0].path
     writable = finished.open("r+b")
     told: list[Damaged] = []
     damaged: list[Damaged] = []
-    reads = LongReads(lambda read, error: damaged.append(error))
+    reads = LargeReads(lambda read, error: damaged.append(error))
     for _ in range(2):
         found = cask.read_long(b"long", cask.bucket_of(b"long"), 5000)
         assert found is not None
@@ -331,7 +327,7 @@ def test_a_damaged_value_is_damaged_whatever_became_of_its_file(tmp_path: Path, 
     cask.close()
 
 
-def test_reads_of_long_values_are_answered_one_after_the_other_and_a_damaged_one_is_left_to_others(
+def test_large_values_are_read_in_order_and_a_corrupt_one_is_left_to_other_replicas(
     tmp_path: Path,
 ) -> None:
     class Value(list[bytes]):
@@ -349,7 +345,7 @@ def test_reads_of_long_values_are_answered_one_after_the_other_and_a_damaged_one
         def answer(self, value: Any) -> None:
             answers.append(value.parts)
 
-    reads = LongReads(lambda read, error: damaged.append(error))
+    reads = LargeReads(lambda read, error: damaged.append(error))
     for value in (Value([b"12", b"34"]), Bad(), Value([b"5678"])):
         reads.add(Asked(), value)  # type: ignore[arg-type]
     for _ in range(3):
@@ -360,7 +356,7 @@ def test_reads_of_long_values_are_answered_one_after_the_other_and_a_damaged_one
     assert len(damaged) == 1
 
 
-def test_what_is_being_written_ends_before_its_file_is_closed() -> None:
+def test_a_running_write_finishes_before_its_file_is_closed() -> None:
     started, go_on, order = threading.Event(), threading.Event(), []
 
     def job() -> None:
@@ -388,7 +384,7 @@ def test_what_is_being_written_ends_before_its_file_is_closed() -> None:
     assert order == ["written", "closed"]
 
 
-def test_what_is_dropped_between_two_slices_has_nothing_to_wait_for() -> None:
+def test_dropping_an_entry_between_two_slices_does_not_wait() -> None:
     def slices() -> Any:
         yield lambda: order.append("written")
 
@@ -401,7 +397,7 @@ def test_what_is_dropped_between_two_slices_has_nothing_to_wait_for() -> None:
     assert order == ["written", "written"]
 
 
-def test_a_leader_knows_by_way_of_which_node_it_was_asked_what(make: Callable[..., World]) -> None:
+def test_a_leader_counts_commands_by_the_node_that_they_came_through(make: Callable[..., World]) -> None:
     world = make(3)
     leader, (one, other) = world.leader(), world.followers()
     assert leader.proposer is not None
@@ -411,9 +407,9 @@ def test_a_leader_knows_by_way_of_which_node_it_was_asked_what(make: Callable[..
     reads(other, 2)
     writes(world, leader, [b"h"])
     world.settle()
-    leader.proposer.command_counts = [20, 3]  # as its connections count
+    leader.proposer.command_counts = [20, 3]  # as its connections would count
     expected = Counter({one.name: len(MIXED) + 2, other.name: 2, leader.name: 20})
-    expected["a"] += 3  # the first of the replicas
+    expected["a"] += 3  # the preferred replica
     assert leader.proposer.take_command_counts() == expected
     assert leader.proposer.take_command_counts().total() == 0
 

@@ -1,4 +1,4 @@
-"""Entries of version 0.1.0, which hold commands: each replica runs them, and all come to the same."""
+"""Entries of version 0.1.0 hold commands. Every replica executes them and reaches the same state."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ VALUE = b"x" * 5000
 
 @pytest.fixture
 def replicas(tmp_path: Path) -> Iterator[list[Leader]]:
-    """Two of one log; the second has another clock, leads, and was asked for what is watched."""
+    """Two replicas of one log. The second has a different clock, is the leader, and served the WATCH."""
     entries: list[bytes] = []
     with leading(tmp_path / "a", entries) as one, leading(tmp_path / "b", entries) as other:
         other.now_ms = T + 10**9
@@ -37,7 +37,7 @@ def add(replicas: list[Leader], *runs: Any, now_ms: int = T) -> None:
 
 
 def fingerprints(replica: Leader, *keys: bytes) -> list[Watched]:
-    """What a transaction has brought along: the stamp is that of its leader, which is gone."""
+    """Returns watched keys as a transaction carries them, with versions from a leader that is gone."""
     return [Watched(key, replica.machine.db.fingerprint(key), 7) for key in keys]
 
 
@@ -46,7 +46,7 @@ def values(replica: Leader, *keys: bytes) -> list[bytes | None]:
     return [replica.machine.db.string(key) for key in keys]
 
 
-def test_what_they_write_is_the_same_on_all_replicas_in_whole_records(replicas: list[Leader]) -> None:
+def test_legacy_entries_write_identical_whole_records_on_all_replicas(replicas: list[Leader]) -> None:
     add(replicas, puts(b"k", b"1"), ops("INCR k", f"SET long {VALUE.decode()}", "SET soon 1 PX 10", "GET k"))
     transaction = exec_args([], ops("SET a 1", "INCR a").commands)
     add(replicas, Ops([[BY_OP, b"mark", b"APPEND", b"k", b"0"], transaction]))
@@ -62,19 +62,19 @@ def test_what_they_write_is_the_same_on_all_replicas_in_whole_records(replicas: 
     assert [replica.machine.db.patches for replica in replicas] == [True, True]
 
 
-def test_their_watched_keys_are_judged_by_what_they_hold(replicas: list[Leader]) -> None:
+def test_legacy_entries_compare_watched_keys_by_fingerprint(replicas: list[Leader]) -> None:
     add(replicas, puts(b"k", b"1"))
     untouched = fingerprints(replicas[0], b"k", b"absent")
     add(replicas, Guarded([exec_args(untouched, [[b"SET", b"ran", b"1"]])]))
     add(replicas, ops("SET k 1"), Guarded([exec_args(untouched, [[b"SET", b"not 1", b"1"]])]))
-    add(replicas, Guarded([[EXEC_OP]]), ops("INCR ran"))  # its leader has refused that one
+    add(replicas, Guarded([[EXEC_OP]]), ops("INCR ran"))  # its leader aborted this transaction
     add(replicas, puts(b"k", b"2"))
     add(replicas, Guarded([exec_args(untouched, [[b"SET", b"not 2", b"1"]])]))
     for replica in replicas:
         assert values(replica, b"ran", b"not 1", b"not 2") == [b"2", None, None]
 
 
-def test_long_ones_are_applied_in_slices(replicas: list[Leader]) -> None:
+def test_chunked_legacy_entries_are_applied_in_slices(replicas: list[Leader]) -> None:
     value = bytes(range(256)) * 8192
     runs = [LongPut(slot_of(b"long"), b"long", len(value)), puts(b"k", b"1"), ops("STRLEN long", "COPY long copy")]
     body = [memoryview(value)[: 1 << 20], memoryview(value)[1 << 20 :]]

@@ -1,4 +1,4 @@
-"""Reads at the machine: what one has told, no entry takes back."""
+"""Reads from the state machine: no later entry contradicts a read's view of expiry."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def leader(tmp_path: Path) -> Iterator[Leader]:
 
 
 @pytest.mark.parametrize("args", READS)
-def test_a_key_that_expired_by_this_clock_alone_is_left_to_an_entry(leader: Leader, args: list[bytes]) -> None:
+def test_a_key_expired_only_by_the_local_clock_is_read_through_the_log(leader: Leader, args: list[bytes]) -> None:
     leader.now_ms += 19
     leader.machine.read(args)
     leader.now_ms += 1
@@ -35,7 +35,7 @@ def test_a_key_that_expired_by_this_clock_alone_is_left_to_an_entry(leader: Lead
     leader.machine.read(args)
 
 
-def test_a_key_read_as_expired_is_not_found_alive_by_an_entry_that_was_under_way(leader: Leader) -> None:
+def test_a_key_read_as_expired_is_not_alive_for_an_entry_in_flight(leader: Leader) -> None:
     leader.now_ms += 20
     with pytest.raises(InDoubt):
         leader.machine.read([b"GET", b"k"])
@@ -45,14 +45,14 @@ def test_a_key_read_as_expired_is_not_found_alive_by_an_entry_that_was_under_way
     assert leader.machine.read([b"GET", b"k"]) == b"v"
 
 
-def test_keys_that_are_not_named_leave_no_doubt_and_a_stale_read_knows_none(leader: Leader) -> None:
+def test_unrelated_keys_and_stale_reads_do_not_need_the_log(leader: Leader) -> None:
     leader.now_ms += 20
     assert leader.machine.read([b"GET", b"other"]) == b"1"
     assert leader.machine.read([b"DBSIZE"]) == 1
     assert leader.machine.read([b"GET", b"k"], stale=True) is None
 
 
-def test_a_string_that_expires_is_there_until_then(leader: Leader) -> None:
+def test_an_expiring_string_is_readable_until_it_expires(leader: Leader) -> None:
     leader("SET k v PX 100")
     assert leader.read([b"GET", b"k"]) == b"v"
     held = leader.engine.cache.at_hand(b"k")

@@ -1,4 +1,4 @@
-"""What a leader runs is seen by nobody before its entry is applied, and then by all replicas."""
+"""The effects of a run are invisible until its entry is applied, and then identical on all replicas."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.events import EXPIRED, GENERIC, MISS, STRING, Event, Observer
 from respkv.keyspace.usage import Frequency
 from respkv.reply import OK
-from respkv.shard.state.executor import DamagedCommand, EndedCommand
+from respkv.shard.state.executor import CommandHitCorruption, EndedCommand
 from tests.support.one_leader import Leader, damage, leading, ops, puts
 
 
-class Heard(Observer):
-    """Keeps what it has heard."""
+class RecordingObserver(Observer):
+    """Records the events that it observes."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -43,18 +43,18 @@ def leader(tmp_path: Path) -> Iterator[Leader]:
         leader(f"SET long {'x' * 5000}")
         leader("GETBIT long 0")
         leader.now_ms += 50
-        leader.machine.db.observer = Heard()
+        leader.machine.db.observer = RecordingObserver()
         leader.machine.db.usage = usage = Frequency()
-        usage.log_factor = 0  # each use counts
+        usage.log_factor = 0  # every access counts
         leader.machine.db.idle.note(b"old", leader.now_ms - 5000, leader.now_ms)
         yield leader
 
 
 def seen(leader: Leader) -> dict[str, Any]:
-    """All that tells whether something was done."""
+    """Returns all observable state that a run can change."""
     machine, db = leader.machine, leader.machine.db
     observer, usage = machine.db.observer, db.usage
-    assert isinstance(observer, Heard)
+    assert isinstance(observer, RecordingObserver)
     assert isinstance(usage, Frequency)
     found = {
         "state": leader.digest()[:2],
@@ -77,7 +77,7 @@ CHANGES = ops(
 )  # fmt: skip
 
 
-def test_a_run_that_is_not_committed_has_not_happened(leader: Leader) -> None:
+def test_an_uncommitted_run_has_no_effect(leader: Leader) -> None:
     leader.watch(b"n", b"short")
     before = seen(leader)
     assert leader.run(CHANGES, puts(b"plain", b"1")).replies[:4] == [b"1", None, 2, 4]
@@ -87,7 +87,7 @@ def test_a_run_that_is_not_committed_has_not_happened(leader: Leader) -> None:
     assert leader("GET n", "GETRANGE long 0 8") == [b"1", b"x" * 9]
 
 
-def test_what_was_run_is_all_there_when_it_is_applied(leader: Leader) -> None:
+def test_all_effects_of_a_run_appear_when_it_is_applied(leader: Leader) -> None:
     leader.watch(b"n", b"short")
     before = seen(leader)
     leader.apply(CHANGES, puts(b"plain", b"1"))
@@ -103,7 +103,7 @@ def test_what_was_run_is_all_there_when_it_is_applied(leader: Leader) -> None:
     assert leader.machine.db.idle_ms(b"old") == 0
 
 
-def test_replicas_append_what_the_leader_has_run_whatever_their_clocks_and_chance_say(
+def test_replicas_append_the_records_of_the_leader_regardless_of_clocks_and_randomness(
     leader: Leader, tmp_path: Path
 ) -> None:
     with leading(tmp_path / "other", leader.entries) as other:
@@ -123,10 +123,8 @@ def test_replicas_append_what_the_leader_has_run_whatever_their_clocks_and_chanc
         assert len(other.machine.db.keys) > 5
 
 
-def test_a_fault_in_a_command_costs_its_client_the_reply_and_nobody_the_node(
-    leader: Leader, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Else the next leader would run it, too, and the one behind that."""
+def test_a_bug_in_a_command_fails_only_that_command(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the node stopped instead, each following leader would execute the command and stop too."""
 
     def faulty(db: Db, args: list[bytes], _context: Any) -> None:
         db.set_string(args[1], b"half done")
@@ -141,12 +139,12 @@ def test_a_fault_in_a_command_costs_its_client_the_reply_and_nobody_the_node(
     assert leader("GET n", "GET plain", "GET short") == [b"1", None, b"abc"]
 
 
-def test_damage_names_the_command_that_has_met_it_and_leaves_nothing(leader: Leader) -> None:
+def test_corruption_identifies_its_command_and_leaves_no_effects(leader: Leader) -> None:
     value = b"to be damaged" * 9
     leader.put(b"bad", value)
-    leader.restart()  # nothing of it is in memory
+    leader.restart()  # drops all in-memory state
     damage(leader.engine, value)
-    with pytest.raises(DamagedCommand, match="not intact") as spoiled:
+    with pytest.raises(CommandHitCorruption, match="not intact") as spoiled:
         leader.run(ops("INCR n"), puts(b"plain", b"1"), ops("GET n", "APPEND bad x", "INCR n"))
     assert spoiled.value.position == 2
     assert leader("GET n", "GET plain", "SET bad again", "GET bad") == [b"1", None, OK, b"again"]

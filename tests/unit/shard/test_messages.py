@@ -1,4 +1,4 @@
-"""Every kind of message has a shape, what nodes say passes, what they never say does not."""
+"""Validation of peer messages: every kind has a schema, valid messages pass, and malformed ones are rejected."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ENTRIES = [(NO_OP, 1, 0), (bytes([PIECE]) + b"a", 2, 3), (b"\x01", 3, 3), (bytes
 
 
 def check_append(entries: list[Any], prev_term: int = 3, more: Sequence[Any] = ()) -> None:
-    """An APPEND comes to a replica whose log holds `ENTRIES`, the first of them as its base, and `more`."""
+    """Validates an APPEND for a replica whose log holds `ENTRIES`, with the first one as its base, and `more`."""
     log = ShardLog(0, [], lambda _: None)
     for entry in (*ENTRIES[1:], *more):
         log.add(*entry)
@@ -48,7 +48,7 @@ def append(entries: list[Any], term: int = 3, prev: int = 4, prev_term: int = 3)
     return [messages.APPEND, 0, term, 0, prev, prev_term, 1.0, entries]
 
 
-def test_every_kind_of_message_has_a_shape() -> None:
+def test_every_kind_of_message_has_a_schema() -> None:
     def kinds(module: Any) -> set[int]:
         return {value for name, value in vars(module).items() if name.isupper() and type(value) is int}
 
@@ -95,12 +95,12 @@ BAD = [
 
 
 @pytest.mark.parametrize("message", GOOD, ids=lambda message: repr(message)[:40])
-def test_what_replicas_say_passes(message: list[Any]) -> None:
+def test_valid_raft_messages_pass(message: list[Any]) -> None:
     raft_validation.check(message)
 
 
 @pytest.mark.parametrize("message", BAD, ids=lambda message: repr(message)[:40])
-def test_what_no_replica_says_is_refused(message: list[Any]) -> None:
+def test_malformed_raft_messages_are_rejected(message: list[Any]) -> None:
     with pytest.raises(BadMessage):
         raft_validation.check(message)
 
@@ -131,8 +131,8 @@ BAD_RUNS = [
 
 
 @pytest.mark.parametrize("runs", BAD_RUNS, ids=lambda runs: repr(runs)[:40])
-def test_what_cannot_be_run_is_refused(runs: bytes) -> None:
-    """Forwarded to a leader, or in an entry of an earlier version."""
+def test_invalid_commands_are_rejected(runs: bytes) -> None:
+    """Commands are checked when they are forwarded to a leader, and in entries of version 0.1.0."""
     with pytest.raises(BadMessage):
         validation.checked_runs(runs, [], Machine.can_run)
     if runs[:1] == b"\x91" and len(runs) < 1000:
@@ -140,7 +140,7 @@ def test_what_cannot_be_run_is_refused(runs: bytes) -> None:
             check_append([(b"\x00\x94\x01\x02\x90" + runs, 5, 3)])
 
 
-def test_what_can_be_run_passes() -> None:
+def test_valid_commands_pass() -> None:
     runs = [puts(), Ops([[b"INCR", b"n"], [EXPIRE_OP, b"a"], [b"GET", b"a"], TRANSACTION]), LongPut(1, b"k", 5)]
     assert validation.checked_runs(encode_runs(runs), [b"12", b"345"], Machine.can_run) == runs
     for body in ([b"12"], [b"123456"], []):
@@ -167,38 +167,39 @@ BAD_WRITES = [
 
 
 @pytest.mark.parametrize("writes", GOOD_WRITES, ids=str)
-def test_what_can_be_applied_passes(writes: list[Any]) -> None:
+def test_valid_entries_pass(writes: list[Any]) -> None:
     check_append([(encode_entry(1, [Origin("n1", 7, encode_replies([1]))], writes), 5, 3)])
 
 
 @pytest.mark.parametrize("writes", BAD_WRITES, ids=str)
-def test_what_cannot_be_applied_gets_into_no_log(writes: list[Any]) -> None:
+def test_invalid_entries_are_rejected(writes: list[Any]) -> None:
     with pytest.raises(BadMessage):
         check_append([(encode_entry(1, [], writes), 5, 3)])
 
 
-def test_entries_of_an_earlier_version_pass() -> None:
-    """A transaction that its leader has refused is an operation without arguments."""
+def test_legacy_entries_pass() -> None:
+    """In version 0.1.0, an aborted transaction is an operation without arguments."""
     check_append([(old_entry(puts(), Guarded([TRANSACTION]), Guarded([[EXEC_OP]])), 5, 3)])
 
 
 @pytest.mark.parametrize(
     ("entries", "whole"),
     [
-        ([(bytes([LAST, 1, 0, 0, 0]), 5, 3)], True),  # its piece is in the log
-        ([(bytes([LAST, 2, 0, 0, 0]), 5, 3)], False),  # the entry before that is none
-        ([(bytes([LAST, 1, 0, 0, 0]), 5, 4)], False),  # of another term
-        ([(bytes([LAST, 4, 0, 0, 0]), 5, 3)], False),  # the base is none
+        ([(bytes([LAST, 1, 0, 0, 0]), 5, 3)], True),  # its chunk is in the log
+        ([(bytes([LAST, 2, 0, 0, 0]), 5, 3)], False),  # the entry before that is not a chunk
+        ([(bytes([LAST, 1, 0, 0, 0]), 5, 4)], False),  # the chunk is from another term
+        ([(bytes([LAST, 4, 0, 0, 0]), 5, 3)], False),  # the base entry is not a chunk
         ([(bytes([LAST, 255, 255, 255, 255]), 5, 3)], False),
         ([(bytes([LAST]), 5, 3)], False),
         ([(bytes([PIECE]) + b"c", 5, 3), (bytes([LAST, 2, 0, 0, 0]), 6, 3)], True),
         ([(b"\x01", 5, 3), (bytes([LAST, 1, 0, 0, 0]), 6, 3)], False),
-        ([(bytes([PIECE]), 3, 3), (bytes([PIECE]), 4, 3), (bytes([LAST, 2, 0, 0, 0]), 5, 3)], False),  # 3 is another
-        ([(bytes([LAST, 4, 0, 0, 0]), 4, 3)], True),  # nothing comes of it: there is an entry of that index and term
-        ([(bytes([PIECE, 1]), 3, 4), (bytes([LAST, 1, 0, 0, 0]), 4, 4)], True),  # which this one replaces
+        # The log has a different entry 3.
+        ([(bytes([PIECE]), 3, 3), (bytes([PIECE]), 4, 3), (bytes([LAST, 2, 0, 0, 0]), 5, 3)], False),
+        ([(bytes([LAST, 4, 0, 0, 0]), 4, 3)], True),  # ignored: the log has an entry with that index and term
+        ([(bytes([PIECE, 1]), 3, 4), (bytes([LAST, 1, 0, 0, 0]), 4, 4)], True),  # replaces that entry
     ],
 )
-def test_a_long_command_without_its_pieces_gets_into_no_log(entries: list[Any], whole: bool) -> None:
+def test_a_chunked_command_without_its_chunks_is_rejected(entries: list[Any], whole: bool) -> None:
     if whole:
         check_append(entries)
     else:
@@ -220,7 +221,7 @@ def old_head(*runs: Any) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("head", "body", "possible"),
+    ("head", "body", "is_allowed"),
     [
         (b"", [WHOLE], True),
         (b"", [WHOLE[:5], WHOLE[5:]], True),
@@ -240,26 +241,26 @@ def old_head(*runs: Any) -> bytes:
         (b"rubbish", [b"1"], False),
     ],
 )
-def test_a_long_command_that_cannot_be_applied_gets_into_no_log(head: bytes, body: list[bytes], possible: bool) -> None:
+def test_an_invalid_chunked_command_is_rejected(head: bytes, body: list[bytes], is_allowed: bool) -> None:
     pieces = [(bytes([PIECE]) + part, 5 + number, 3) for number, part in enumerate(body)]
     end = (last(head, len(body)), 5 + len(body), 3)
-    for sent, known in (([*pieces, end], []), ([end], pieces)):  # all at once, and its end behind the rest
-        if possible:
+    for sent, known in (([*pieces, end], []), ([end], pieces)):  # in one message, or the last chunk separately
+        if is_allowed:
             check_append(sent, more=known)
         else:
             with pytest.raises(BadMessage):
                 check_append(sent, more=known)
 
 
-def test_what_comes_behind_an_entry_that_is_replaced_is_judged_even_if_the_log_has_its_like() -> None:
-    """The log is cut there, and takes all that follows."""
+def test_entries_after_a_replaced_one_are_checked_even_if_the_log_has_their_index_and_term() -> None:
+    """The log is truncated at the replaced entry, so all following entries are appended."""
     with pytest.raises(BadMessage):
         check_append([(b"\x01", 4, 4), (b"\0rubbish", 5, 5)], more=[(b"\x01", 5, 5)])
     check_append([(b"\x01", 4, 3), (b"\0rubbish", 5, 5)], more=[(b"\x01", 5, 5)])
 
 
-def test_what_the_log_will_refuse_for_what_comes_before_is_no_bad_message() -> None:
-    """Its leader lacks what is in this log, or has more: the end of a long command has other entries before it here."""
+def test_an_append_that_does_not_continue_the_log_is_not_a_bad_message() -> None:
+    """The leader's log differs from this one, so the last chunk of a command follows other entries here."""
     check_append([(bytes([LAST, 1, 0, 0, 0]), 5, 4)], prev_term=4)
     check_append([(bytes([LAST, 3, 0, 0, 0]), 7, 4)], prev_term=4)
 
@@ -274,12 +275,12 @@ def test_what_the_log_will_refuse_for_what_comes_before_is_no_bad_message() -> N
     ],
     ids=lambda outcome: re.sub(" at 0x.*?>", ">", repr(outcome)),
 )  # fmt: skip
-def test_what_no_client_can_be_sent_is_refused(outcome: list[Any]) -> None:
+def test_replies_that_cannot_be_encoded_for_a_client_are_rejected(outcome: list[Any]) -> None:
     with pytest.raises(BadMessage):
         shard_messages.parse([shard_messages.FORWARDED, 0, 1, *outcome])
 
 
-def test_outcomes_pass() -> None:
+def test_valid_responses_pass() -> None:
     replies = [b"x", 1, None, [Simple(b"OK"), {b"a": 1.5}, Pairs([(b"a", 1.5)]), OrderedSet([b"a"])]]
     for outcome in ([0, replies], [1, None], [1, ["n1", 4]], [2, RespError("X")]):
         shard_messages.parse([shard_messages.FORWARDED, 0, 1, *outcome])

@@ -1,4 +1,4 @@
-"""Transactions at the machine: one state for all commands, and watched keys that cannot have been written unnoticed."""
+"""Transactions in the state machine: all commands see one state, and no write to a watched key goes unnoticed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def leader(tmp_path: Path) -> Iterator[Leader]:
         yield leader
 
 
-# --- what an EXEC does ---
+# --- EXEC ---
 
 
 def test_commands_see_each_other_and_errors_are_elements(leader: Leader) -> None:
@@ -41,7 +41,7 @@ def test_a_transaction_is_one_frame_of_the_log(leader: Leader) -> None:
     assert leader("KEYS *") == [[b"c"]]
 
 
-def test_what_did_not_change_lets_it_run(leader: Leader) -> None:
+def test_exec_runs_if_watched_keys_are_unchanged(leader: Leader) -> None:
     leader.put(b"k", b"1")
     watched = leader.watch(b"k", b"absent")
     leader.put(b"other", b"1")
@@ -54,7 +54,7 @@ def test_what_did_not_change_lets_it_run(leader: Leader) -> None:
     ["SET k 1", "SET k 2", "DEL k", "APPEND k 1", "EXPIRE k 100", "GETEX k EX 9", "SET absent 1", "RENAME k k2",
      "COPY k absent", "FLUSHALL", "SETBIT k 1 1"],
 )  # fmt: skip
-def test_each_write_stops_it(leader: Leader, change: str) -> None:
+def test_any_write_to_a_watched_key_aborts_exec(leader: Leader, change: str) -> None:
     leader.put(b"k", b"1")
     watched = leader.watch(b"k", b"absent")
     leader(change)
@@ -76,7 +76,7 @@ def test_each_write_stops_it(leader: Leader, change: str) -> None:
     ],
     ids=str,
 )
-def test_a_change_that_was_taken_back_stops_it_too(leader: Leader, changes: list[list[str]]) -> None:
+def test_a_reverted_change_aborts_exec(leader: Leader, changes: list[list[str]]) -> None:
     leader.put(b"k", b"1")
     watched, before = leader.watch(b"k", b"absent"), leader.digest()[:2]
     for lines in changes:
@@ -85,14 +85,14 @@ def test_a_change_that_was_taken_back_stops_it_too(leader: Leader, changes: list
     assert leader.exec(watched, "SET done 1") is NULL_ARRAY
 
 
-def test_plain_puts_are_noticed_when_they_bring_the_same_value(leader: Leader) -> None:
+def test_a_plain_set_of_the_same_value_aborts_exec(leader: Leader) -> None:
     leader.put(b"k", b"1")
     watched = leader.watch(b"k")
     leader.put(b"k", b"1")
     assert leader.exec(watched, "SET done 1") is NULL_ARRAY
 
 
-def test_a_key_that_expires_stops_it_and_one_that_had_expired_does_not(leader: Leader) -> None:
+def test_a_key_that_expires_aborts_exec_but_an_already_expired_one_does_not(leader: Leader) -> None:
     leader("SET soon 1 PX 10", "SET gone 1 PX 1")
     leader.now_ms += 5
     gone, soon = leader.watch(b"gone"), leader.watch(b"soon")
@@ -103,7 +103,7 @@ def test_a_key_that_expires_stops_it_and_one_that_had_expired_does_not(leader: L
     assert leader.exec(soon) is NULL_ARRAY
 
 
-def test_deleting_a_key_that_had_expired_is_no_write(leader: Leader) -> None:
+def test_deleting_an_expired_key_is_not_a_write(leader: Leader) -> None:
     leader("SET gone 1 PX 1")
     leader.now_ms += 5
     watched = leader.watch(b"gone")
@@ -124,7 +124,7 @@ def test_two_clients_that_watch_the_same_key(leader: Leader) -> None:
     assert leader.exec(leader.watch(b"n"), "INCR n") == [2]
 
 
-# --- stamps ---
+# --- versions of watched keys ---
 
 
 @pytest.mark.parametrize(
@@ -144,38 +144,38 @@ def test_two_clients_that_watch_the_same_key(leader: Leader) -> None:
     ],
     ids=str,
 )
-def test_what_stands_before_it_in_its_entry_stops_it(leader: Leader, before: Ops | LongPut, stops: bool) -> None:
+def test_an_earlier_write_in_the_same_entry_aborts_exec(leader: Leader, before: Ops | LongPut, stops: bool) -> None:
     leader.put(b"k", b"1")
     watching = transaction(leader.watch(b"k", b"absent"), "SET done 1")
     body = (b"1",) if isinstance(before, LongPut) else ()
     assert leader.apply(before, watching, body=body)[-1] == (NULL_ARRAY if stops else [OK])
 
 
-def test_of_two_in_one_entry_only_the_first_may_write_what_both_watch(leader: Leader) -> None:
+def test_only_the_first_of_two_transactions_in_an_entry_may_write_a_key_that_both_watch(leader: Leader) -> None:
     first, second = (transaction(leader.watch(b"n"), "INCR n") for _ in range(2))
     assert leader.apply(first, second) == [[1], NULL_ARRAY]
 
 
-def watches_behind(leader: Leader, *lines: str, then: tuple[str, ...] = ()) -> list[Watched]:
-    """What WATCH k finds behind writes of its own client in one entry, before others of `then`."""
+def watch_after(leader: Leader, *lines: str, then: tuple[str, ...] = ()) -> list[Watched]:
+    """Returns the result of WATCH k in one entry, after writes of its own client and before the writes in `then`."""
     replies = leader.apply(ops(*lines), Ops([[WATCH_OP, b"k"]]), ops(*then))
     return watched((b"k",), replies[len(lines)])
 
 
-def test_what_is_watched_behind_a_write_of_the_same_entry_is_what_that_has_written(leader: Leader) -> None:
+def test_watch_after_a_write_in_the_same_entry_sees_that_write(leader: Leader) -> None:
     leader.put(b"k", b"1")
     others = leader.watch(b"k")
-    own = watches_behind(leader, "SET k 2", "SET k 1")
+    own = watch_after(leader, "SET k 2", "SET k 1")
     assert own[0].fingerprint == others[0].fingerprint
     assert leader.exec(others, "GET k") is NULL_ARRAY
     assert leader.exec(own, "GET k") == [b"1"]
-    assert leader.exec(watches_behind(leader, "FLUSHALL", "SET k 1"), "GET k") == [b"1"]
+    assert leader.exec(watch_after(leader, "FLUSHALL", "SET k 1"), "GET k") == [b"1"]
     for then in (("SET k 2", "SET k 1"), ("FLUSHALL", "SET k 1"), ("DEL k",)):
-        assert leader.exec(watches_behind(leader, "SET k 1", then=then), "GET k") is NULL_ARRAY
+        assert leader.exec(watch_after(leader, "SET k 1", then=then), "GET k") is NULL_ARRAY
 
 
-def test_who_watches_while_a_write_is_under_way_is_stopped_by_it(leader: Leader) -> None:
-    """Even if its own client watches what that has written."""
+def test_a_write_in_flight_during_watch_aborts_exec(leader: Leader) -> None:
+    """This holds even if the writing client then watches the key too."""
     leader.put(b"k", b"1")
     ran = leader.run(ops("SET k 2"), Ops([[WATCH_OP, b"k"]]))
     others = leader.watch(b"k")
@@ -184,16 +184,16 @@ def test_who_watches_while_a_write_is_under_way_is_stopped_by_it(leader: Leader)
     assert leader.exec(own, "GET k") == [b"2"]
 
 
-def test_another_leader_vouches_for_nothing(leader: Leader, tmp_path: Path) -> None:
+def test_versions_from_another_leader_are_invalid(leader: Leader, tmp_path: Path) -> None:
     stamps = leader.watch(b"k")
     with leading(tmp_path / "other") as other:
         other.watch(b"k")
         assert other.exec(stamps) is NULL_ARRAY
-    leader.machine.watches.clear()  # as at each change of its role
+    leader.machine.watches.clear()  # as on every role change
     assert leader.exec(stamps) is NULL_ARRAY
 
 
-def test_stamps_are_kept_for_a_time_and_for_so_many_keys(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_versions_are_limited_in_age_and_number(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watches, "STAMPS_MAX", 3)
     first, *others = [leader.watch(b"%d" % number) for number in range(4)]
     assert leader.exec(first) is NULL_ARRAY
@@ -204,7 +204,7 @@ def test_stamps_are_kept_for_a_time_and_for_so_many_keys(leader: Leader, monkeyp
     assert leader.machine.watches.stamps == {}
 
 
-# --- what comes from other nodes ---
+# --- validation of forwarded transactions ---
 
 
 def exec_of(*commands: list[bytes], watched: tuple[Watched, ...] = ()) -> list[bytes]:
@@ -216,7 +216,7 @@ def exec_of(*commands: list[bytes], watched: tuple[Watched, ...] = ()) -> list[b
     [exec_of(), exec_of([b"GET", b"k"]), exec_of([b"SET", b"k", b"v"]), [WATCH_OP, b"k"], [EXPIRE_OP, b"k"],
      exec_of(watched=(Watched(b"k", b"", 1),))],
 )  # fmt: skip
-def test_what_an_entry_may_hold(args: list[bytes]) -> None:
+def test_valid_transactions_are_accepted(args: list[bytes]) -> None:
     assert Machine.can_run(args)
 
 
@@ -237,7 +237,7 @@ def test_what_an_entry_may_hold(args: list[bytes]) -> None:
         [b"\0other"],
     ],
 )
-def test_what_no_entry_may_hold(args: list[bytes]) -> None:
+def test_malformed_transactions_are_rejected(args: list[bytes]) -> None:
     assert not Machine.can_run(args)
 
 
@@ -256,6 +256,6 @@ def test_a_read_sees_one_state_and_an_expired_key_is_absent(leader: Leader) -> N
     assert leader.read(exec_of([b"GET", b"a"], [b"GET", b"b"], [b"DBSIZE"])) == [None, b"2", 1]
 
 
-def test_fields_of_a_transaction_that_are_no_strings_are_refused() -> None:
+def test_transaction_fields_that_are_not_strings_are_rejected() -> None:
     assert Transaction([], []).watched == []
     assert not Machine.can_run([EXEC_OP, b"\x92\x90\x91\x91\x01"])  # [[], [[1]]]

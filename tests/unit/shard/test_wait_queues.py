@@ -1,4 +1,4 @@
-"""Clients that wait for a key, as the leaders of its shard know them."""
+"""The wait queues of blocked clients, across the leaders of a shard."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def leader(tmp_path: Path) -> Iterator[Leader]:
 
 
 def run(leader: Leader, *commands: list[bytes]) -> list[Any]:
-    """One entry, of which the replica takes note as `respkv.shard.pipeline.blocked` has it."""
+    """Applies one entry, and records the clients that it served as `respkv.shard.pipeline.blocked` does."""
     result = leader.run(Ops(list(commands)))
     replies = leader.commit(result)
     for name, reply in result.served:
@@ -41,21 +41,21 @@ def run(leader: Leader, *commands: list[bytes]) -> list[Any]:
     return replies
 
 
-def test_who_waits_is_served_once_whoever_asks_again(leader: Leader) -> None:
+def test_a_waiter_is_served_once_however_often_it_is_registered(leader: Leader) -> None:
     assert run(leader, block(1)) == [[WAITING, 1, b"BLPOP", b"k", b"0"]]
     assert run(leader, block(1, 1)) == [[WAITING, 2, b"BLPOP", b"k", b"0"]]
     assert run(leader, PUSH, PUSH) == [1, 1]
     assert run(leader, block(1, 2), withdraw(1, 2), [b"LLEN", b"k"]) == [[b"k", b"a"], [[b"k", b"a"]], 1]
 
 
-def test_a_run_that_is_dropped_has_moved_nobody(leader: Leader) -> None:
+def test_a_discarded_run_leaves_the_queues_unchanged(leader: Leader) -> None:
     run(leader, block(1))
     leader.run(Ops([block(2), withdraw(2, 0), withdraw(1, 1), PUSH]))
     assert run(leader, PUSH, PUSH) == [1, 1]
     assert run(leader, withdraw(1, 1), withdraw(2, 1)) == [[[b"k", b"a"]], None]
 
 
-def test_a_leader_serves_nobody_whom_another_one_may_have_served(leader: Leader) -> None:
+def test_a_leader_does_not_serve_a_client_that_another_may_have_served(leader: Leader) -> None:
     run(leader, block(1))
     run(leader, PUSH)
     leader.restart()
@@ -63,7 +63,7 @@ def test_a_leader_serves_nobody_whom_another_one_may_have_served(leader: Leader)
     assert run(leader, block(2, 3)) == [[b"k", b"a"]]
 
 
-def test_a_leader_knows_what_it_has_forgotten(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_leader_knows_how_far_back_its_history_reaches(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wait_queues, "_SERVED_MAX", 1)
     for number in (1, 2):
         run(leader, block(number))
@@ -71,7 +71,7 @@ def test_a_leader_knows_what_it_has_forgotten(leader: Leader, monkeypatch: pytes
     assert run(leader, PUSH, block(1, 2), block(2, 4)) == [1, UNKNOWN, [b"k", b"a"]]
 
 
-def test_who_waits_stays_in_line_while_the_key_has_another_type(leader: Leader) -> None:
+def test_a_waiter_stays_queued_while_the_key_has_another_type(leader: Leader) -> None:
     run(leader, [b"SET", b"k", b"text"])
     assert run(leader, block(1, 2))[0][0] == WAITING
     assert run(leader, [b"DEL", b"k"], PUSH, [b"EXISTS", b"k"]) == [1, 1, 0]
