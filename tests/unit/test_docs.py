@@ -1,9 +1,11 @@
-"""docs/compatibility.md says what the command table and the configuration say. `python -m tests.unit.test_docs` writes
-it anew.
+"""Checks that the manual matches the code: its generated tables, its links and the paths that it names.
+
+`python -m tests.unit.test_docs` regenerates the tables in docs/compatibility.md.
 """
 
 from __future__ import annotations
 
+import re
 import shutil
 import textwrap
 import tomllib
@@ -20,46 +22,48 @@ from respkv.config import Config, parameters
 from respkv.config.redis import ALIASES, FIXED, WITHOUT_EFFECT
 from tests.support.cluster import running_redis
 
-DOCS = Path(__file__).parents[2] / "docs"
+ROOT = Path(__file__).parents[2]
+DOCS = ROOT / "docs"
+MANUAL = sorted([*ROOT.glob("*.md"), *DOCS.glob("*.md")])
 PAGE = DOCS / "compatibility.md"
 REMARKS: dict[str, Any] = tomllib.loads((DOCS / "compatibility.toml").read_text())
 ABSENT_PARAMETERS = REMARKS["absent-parameters"]
 COMMANDS, PARAMETERS = "<!-- generated from the command table: -->\n", "<!-- generated from the configuration: -->\n"
-END = "<!-- end of what is generated -->\n"
-REFUSED = "Refused: "  # how the summary of a command begins that is there only to say why it is not
+END = "<!-- end of generated section -->\n"
+REFUSED = "Refused: "  # summary prefix of a command that exists only to explain why it is unsupported
 
 
 def groups() -> dict[str, list[str]]:
-    """Every command of Redis 7.0 by its group."""
+    """Returns the names of all Redis 7.0 commands by group."""
     return {group: names.split() for group, names in REMARKS["commands"].items()}
 
 
-def verdict(name: str) -> tuple[str, str]:
-    """Yes, differs, refused or no; and a remark."""
+def support(name: str) -> tuple[str, str]:
+    """Returns a command's status (compatible, differs, rejected or missing) and a note about it."""
     spec = find(name.encode())
     if spec is None:
-        return "no", ""
+        return "missing", "unknown command"
     if spec.summary.startswith(REFUSED):
-        return "refused", spec.summary.removeprefix(REFUSED)
+        return "rejected", spec.summary.removeprefix(REFUSED)
     remark = REMARKS["differs"].get(name, "")
-    return ("differs" if remark else "yes"), remark
+    return ("differs" if remark else "compatible"), remark
 
 
-def over_shards() -> Iterator[str]:
-    """What several shards mean for the commands with several keys."""
-    several = [
+def multi_key_lists() -> Iterator[str]:
+    """Yields the section on how multi-key commands behave with several shards."""
+    multi_key = [
         spec for spec in every_spec() if spec.kind == "data" and (spec.first != spec.last or spec.keys_of is not None)
     ]
-    yield "\n### With several shards\n\n"
-    for begin, spreads in (
-        ("Each shard does its part, at its own moment, of `FLUSHALL`, `KEYS`, `SCAN` and", True),
-        ("These want their keys in one slot, as in a Redis Cluster:", False),
+    yield "### With several shards\n\n"
+    for begin, fans_out in (
+        ("Each shard executes its part of these independently: FLUSHALL, KEYS, SCAN,", True),
+        ("These need their keys in one slot, as in Redis Cluster:", False),
     ):
-        yield listed((shown(spec) for spec in several if (spec.spread is not None) == spreads), begin) + "\n"
+        yield listed((shown(spec.name) for spec in multi_key if (spec.spread is not None) == fans_out), begin) + "\n"
 
 
-def shown(spec: Spec) -> str:
-    return spec.name.replace("|", " ").upper()
+def shown(name: str) -> str:
+    return name.replace("|", " ").upper()
 
 
 def listed(found: Iterable[str], begin: str = "") -> str:
@@ -68,24 +72,28 @@ def listed(found: Iterable[str], begin: str = "") -> str:
 
 
 def command_tables() -> Iterator[str]:
-    every = [verdict(name)[0] for names in groups().values() for name in names]
-    counts = ", ".join(f"{every.count(kind)} {kind}" for kind in ("yes", "differs", "refused", "no"))
-    yield f"\nOf {len(every)} commands and subcommands of Redis 7.0: {counts}.\n"
-    yield from over_shards()
-    for group, names in groups().items():
-        yield f"### {group}\n\n| command | | |\n| --- | --- | --- |\n"
-        for name in names:
-            yield "| {} | {} | {} |\n".format(name.replace("|", " ").upper(), *verdict(name))
+    found = {name: support(name) for names in groups().values() for name in names}
+    statuses = [status for status, _ in found.values()]
+    yield f"\nRedis 7.0 has {len(found)} commands and subcommands. In respkv, {statuses.count('compatible')} are "
+    yield f"compatible, {statuses.count('differs')} differ, {statuses.count('rejected')} are rejected with an\n"
+    yield f"explanation, and {statuses.count('missing')} are missing.\n\n"
+    for title, wanted in (("Commands that differ", {"differs"}), ("Unsupported commands", {"rejected", "missing"})):
+        yield f"### {title}\n\n| Command | Note |\n| --- | --- |\n"
+        yield from (f"| {shown(name)} | {note} |\n" for name, (status, note) in found.items() if status in wanted)
         yield "\n"
-    yield "### Of later versions\n\n| command | since |\n| --- | --- |\n"
-    known = {name for names in groups().values() for name in names}
+    yield "### Compatible commands\n\n"
+    for group, names in groups().items():
+        yield listed((shown(name) for name in names if found[name][0] == "compatible"), f"**{group}:**") + "\n"
+    yield from multi_key_lists()
+    yield "### Later versions\n\nThese commands of later Redis and Valkey versions are supported:\n\n"
+    yield "| Command | Since |\n| --- | --- |\n"
     for spec in every_spec():
-        if spec.name not in known:
-            since = "only here" if spec.name in REMARKS["own"].split() else spec.since
-            yield f"| {shown(spec)} | {since} |\n"
-    yield "\nNot there:\n\n| | |\n| --- | --- |\n"
+        if spec.name not in found:
+            since = "respkv only" if spec.name in REMARKS["own"].split() else spec.since
+            yield f"| {shown(spec.name)} | {since} |\n"
+    yield "\nThese are not:\n\n| Commands | Note |\n| --- | --- |\n"
     for reason, names in REMARKS["later"].items():
-        yield f"| {', '.join(names.split()).replace('|', ' ').upper()} | {reason} |\n"
+        yield f"| {', '.join(map(shown, names.split()))} | {reason} |\n"
     yield "\n"
 
 
@@ -98,17 +106,17 @@ def every_spec() -> list[Spec]:
 
 
 def parameter_tables() -> Iterator[str]:
-    yield "\n| parameter | |\n| --- | --- |\n"
+    yield "\n| Parameter | Difference |\n| --- | --- |\n"
     for name, remark in sorted((REMARKS["parameters"] | ABSENT_PARAMETERS).items()):
-        yield f"| {name} | {'not there: ' if name in ABSENT_PARAMETERS else ''}{remark} |\n"
+        yield f"| {name} | {'missing: ' if name in ABSENT_PARAMETERS else ''}{remark} |\n"
     yield "\n**Fixed:**\n" + listed(f"{name} `{value}`" if value else name for name, value in sorted(FIXED.items()))
     yield "\n**Without effect:**\n" + listed(iter(sorted(WITHOUT_EFFECT)))
-    yield "\n**Other names:**\n" + listed(f"{alias} is {name}" for alias, name in sorted(ALIASES.items()))
+    yield "\n**Aliases:**\n" + listed(f"{alias} ({name})" for alias, name in sorted(ALIASES.items()))
     yield "\n"
 
 
 def with_generated(page: str) -> str:
-    """A page with the parts between the marks made anew."""
+    """Returns the page with the sections between the markers regenerated."""
     for begin, tables in ((COMMANDS, command_tables()), (PARAMETERS, parameter_tables())):
         head, _, rest = page.partition(begin)
         _, _, tail = rest.partition(END)
@@ -116,23 +124,23 @@ def with_generated(page: str) -> str:
     return page
 
 
-def test_the_page_of_compatibility_is_what_the_command_table_and_the_configuration_say() -> None:
+def test_generated_tables_are_up_to_date() -> None:
     page = PAGE.read_text()
     assert (page.count(COMMANDS), page.count(PARAMETERS), page.count(END)) == (1, 1, 2)
     assert page == with_generated(page), "run: python -m tests.unit.test_docs"
 
 
-def test_remarks_are_about_commands_that_are_there_or_not_there_as_they_say() -> None:
+def test_notes_match_the_supported_commands_and_parameters() -> None:
     known = {spec.name for spec in every_spec()}
     assert set(REMARKS["differs"]) <= known
     assert known.isdisjoint(name for names in REMARKS["later"].values() for name in names.split())
-    shown = set(parameters(Config()))
-    assert set(REMARKS["parameters"]) <= shown - set(FIXED) - set(WITHOUT_EFFECT)
-    assert not set(ABSENT_PARAMETERS) & shown
+    reported = set(parameters(Config()))
+    assert set(REMARKS["parameters"]) <= reported - set(FIXED) - set(WITHOUT_EFFECT)
+    assert not set(ABSENT_PARAMETERS) & reported
 
 
 @pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
-def test_the_list_of_commands_is_that_of_redis(tmp_path: Path) -> None:
+def test_command_list_matches_redis(tmp_path: Path) -> None:
     def walk(docs: list[Any], group: str = "") -> Iterator[tuple[str, str]]:
         for name, flat in zip(docs[::2], docs[1::2], strict=True):
             entry = dict(zip(flat[::2], flat[1::2], strict=True))
@@ -146,6 +154,28 @@ def test_the_list_of_commands_is_that_of_redis(tmp_path: Path) -> None:
     if not version.startswith("7.0."):
         pytest.skip(f"redis-server is {version}, not 7.0")
     assert theirs == sorted((group, name) for group, names in groups().items() for name in names)
+
+
+def anchors(page: Path) -> set[str]:
+    """Returns the anchors that GitHub generates for a page's headings."""
+    headings = re.findall(r"^#+ (.*)$", page.read_text(), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+@pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.name)
+def test_relative_links_resolve(page: Path) -> None:
+    broken = []
+    for path, anchor in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", page.read_text()):
+        target = page.parent / path if path else page
+        if not target.exists() or (anchor and anchor not in anchors(target)):
+            broken.append(f"{path}#{anchor}")
+    assert not broken
+
+
+@pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.name)
+def test_named_source_paths_exist(page: Path) -> None:
+    paths = re.findall(r"`((?:respkv|tests|conf|docs)/[\w./-]*)`", page.read_text())
+    assert not [path for path in paths if not (ROOT / path).exists()]
 
 
 if __name__ == "__main__":
