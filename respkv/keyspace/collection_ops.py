@@ -62,7 +62,7 @@ class CollectionOps(WriteTxn):
         """The root page of a collection of any type. Raises RespError (WRONGTYPE) for a string."""
         batch = self._batch
         if batch is None:
-            root = None if 0 < self.engine.expiry(key) <= self.now_ms else self.pages.applied(key)
+            root = None if 0 < (self.engine.expiry(key) or 0) <= self.now_ms else self.pages.applied(key)
         else:
             root = self._changed_root(batch, key)
             if root is None and self.exists(key) and ((state := batch.changes.get(key)) is None or is_expiry(state)):

@@ -97,7 +97,7 @@ class Keys:
         sample = self._own(islice(engine.expiring(), _EXPIRIES_SAMPLED)) or islice(
             self._expiring(own), _EXPIRIES_SAMPLED
         )
-        left_ms = [ttl_ms for ttl_ms in (engine.expiry(key) - now_ms for key in sample) if ttl_ms > 0]
+        left_ms = [ttl_ms for ttl_ms in ((engine.expiry(key) or 0) - now_ms for key in sample) if ttl_ms > 0]
         return max(0, count), sum(left_ms) // max(1, len(left_ms))
 
     def _expiring(self, databases: list[range]) -> Iterator[bytes]:

@@ -70,7 +70,7 @@ def _worths(db: Db, keys: list[bytes], how: str) -> list[int]:
     """For each key a number: the lowest goes first."""
     usage = db.usage
     if how == "ttl":
-        return list(map(db.engine.expiry, keys))
+        return [at_ms or 0 for at_ms in map(db.engine.expiry, keys)]
     if isinstance(usage, Frequency):
         return list(map(usage.count, keys))
     written = db.idle.used_ms_of(keys)

@@ -105,7 +105,7 @@ class ReadView:
         batch = self._batch
         if batch is not None and (batch.cleared or key in batch.changes):
             return batch.has(key) and not 0 < batch.expire_of(key) <= self.now_ms
-        return self.engine.is_live(key, self.now_ms)
+        return isinstance(self._cached(key), bytes) or self.engine.is_live(key, self.now_ms)
 
     def has_record(self, key: bytes) -> bool:
         """Whether `key` has a record, expired or not."""
@@ -132,11 +132,11 @@ class ReadView:
         return at_ms if at_ms > self.now_ms else NO_EXPIRY
 
     def _expire_of(self, key: bytes) -> int:
-        return self.engine.expiry(key) if self._batch is None else self._batch.expire_of(key)
+        return (self.engine.expiry(key) or 0) if self._batch is None else self._batch.expire_of(key)
 
     def require_certainty(self, key: bytes) -> None:
         """Raises `InDoubt` if a read would find `key` expired, but no applied entry has reached its expiry time."""
-        if self._batch is None and self.engine.clock_ms < self.engine.expiry(key) <= self.now_ms:
+        if self._batch is None and self.engine.clock_ms < (self.engine.expiry(key) or 0) <= self.now_ms:
             raise InDoubt
 
     def idle_ms(self, key: bytes) -> int:

@@ -227,7 +227,7 @@ class Batch:
         """When `key` expires, in milliseconds since the epoch; 0 when it does not, or is absent."""
         state = self.changes.get(key)
         if state is None:
-            return self._engine.expiry(key) if self._reads_through(key) else 0
+            return (self._engine.expiry(key) or 0) if self._reads_through(key) else 0
         return delta.expiry_of(state.expire_ms) if isinstance(state, Record | Patch) else 0
 
     def keys_in(self, bucket: int) -> Iterable[bytes]:

@@ -155,8 +155,8 @@ class Engine(Protocol):
     def is_live(self, key: bytes, now_ms: int) -> bool:
         """Whether `key` is stored and has not expired at `now_ms`."""
 
-    def expiry(self, key: bytes) -> int:
-        """When `key` expires, in milliseconds; 0 if it has no expiry or is absent."""
+    expiry: Callable[[bytes], int | None]
+    """Maps a key to its expiry in milliseconds; None if it has none or is absent. A write may replace the callable."""
 
     def type_of(self, key: bytes) -> int:
         """The record type of `key`; 0 if it is absent."""

@@ -128,7 +128,7 @@ def test_an_absent_key_is_absent_for_every_query(engine: Engine) -> None:
         assert not any((key in engine, engine.has(key, 0), engine.is_live(key, 0), engine.is_short(key)))
         assert {engine.get(key), engine.get_plain(0, key), engine.find(key), engine.base(key, 0)} == {None}
         assert {engine.stamp(key), engine.value_stamp(key), engine.base_stamp(key), engine.measure(key, 0)} == {None}
-        assert (engine.expiry(key), engine.type_of(key), engine.stored_bytes(key)) == (0, 0, 0)
+        assert (engine.expiry(key), engine.type_of(key), engine.stored_bytes(key)) == (None, 0, 0)
         assert (engine.versions(key, 0), engine.fingerprint(key)) == ([], b"")
 
 
@@ -282,6 +282,7 @@ def test_a_clear_removes_keys_and_expiries_but_not_later_writes(
         batch.clear(group)
         batch.put(b"1after", b"", expire_ms=20)
     assert sorted(key for _, keys in engine.scan(range(9)) for key in keys) == [b"1after", *left]
+    assert (engine.expiry(b"0first"), engine.expiry(b"1after")) == (None, 20)
     assert sorted(engine.deadlines.due_keys(20)) == sorted(engine.expiring()) == [b"1after", *left]
 
 

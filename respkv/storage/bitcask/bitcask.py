@@ -34,7 +34,6 @@ from respkv.storage.batch import Batch
 from respkv.storage.bitcask import chain, snapshot
 from respkv.storage.bitcask.chain import CHAIN_MIN, newest
 from respkv.storage.bitcask.datafile import DataFile, lock
-from respkv.storage.bitcask.deadlines import Deadlines
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FRAME_HEAD_BYTES, FileHead, encode_head
 from respkv.storage.bitcask.keydir import FILE_BYTES_MAX, FILES_MAX, Keydir, locate, locate_all
 from respkv.storage.bitcask.maintenance import Maintenance
@@ -124,7 +123,7 @@ class Bitcask(KeydirQueries):
         """The log, oldest first; the last one is active. Others read it and leave changes to the engine."""
         self.numbered = list(self.files)
         self._last_reused = -1
-        self.expires = self._keydir.expires
+        self._track_expires()
         self._salt = int.from_bytes(os.urandom(8), "little") if recovery.salt is None else recovery.salt
         last = self.files[-1] if self.files else None
         self.applied = last.index if last else 0
@@ -264,9 +263,7 @@ class Bitcask(KeydirQueries):
             for key in keys[: fields.count(CLEAR_FIELD)]:
                 keydir.clear(key)
             self.cache.clear()
-            if self._deadlines is not None and self.expires is not keydir.expires:
-                self._deadlines = Deadlines(keydir.expires)
-            self.expires = keydir.expires
+            self._track_expires()
             self._maintenance.expect_dead()
         if self.cache:
             self.cache.changed(keys, written)

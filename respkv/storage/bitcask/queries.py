@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import random
 from bisect import bisect_right
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import accumulate, chain, compress, islice
 from pathlib import Path
 from sys import getsizeof
@@ -30,6 +30,8 @@ class KeydirQueries(Reader):
 
     def __init__(self, path: Path, keydir: Keydir, disk: Disk, cache_bytes: int) -> None:
         super().__init__(path, keydir, disk, cache_bytes)
+        self.expiry: Callable[[bytes], int | None] = self.expires.get
+        """Maps a key to its expiry. This is the dict's own method, because most commands call it."""
         self._deadlines: Deadlines | None = None
         self._key_counts: tuple[int, dict[range | None, int]] = (-1, {})
         self._running_totals: tuple[int, range | None, list[int]] = (-1, None, [])
@@ -42,8 +44,6 @@ class KeydirQueries(Reader):
 
     def is_live(self, key: bytes, now_ms: int) -> bool:
         """Whether `key` is stored and has not expired at `now_ms`."""
-        if isinstance(self._at_hand(key), bytes):
-            return True
         at_ms = self.expires.get(key)
         return at_ms > now_ms if at_ms else key in self.buckets[self.bucket_of(key)]
 
@@ -120,9 +120,13 @@ class KeydirQueries(Reader):
 
     # --- expiries
 
-    def expiry(self, key: bytes) -> int:
-        """When `key` expires, in milliseconds; 0 if it has no expiry or is absent."""
-        return self.expires.get(key, 0)
+    def _track_expires(self) -> None:
+        """Switches to the keydir's table of expiries, which the keydir replaces when all keys are cleared."""
+        if self.expires is not self._keydir.expires:
+            self.expires = self._keydir.expires
+            self.expiry = self.expires.get
+            if self._deadlines is not None:
+                self._deadlines = Deadlines(self.expires)
 
     @property
     def deadlines(self) -> ExpiryIndex:
