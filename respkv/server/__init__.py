@@ -1,1 +1,5 @@
-"""What clients talk to. `docs/architecture.md` tells what is in which folder, and which may import which."""
+"""The client-facing half of a node: connections, command dispatch and the commands about the server itself.
+
+`server.Server` builds the components. `docs/architecture.md` describes the folders and the order in which they may
+import each other.
+"""

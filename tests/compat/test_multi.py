@@ -7,8 +7,6 @@ import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
@@ -17,7 +15,8 @@ from respkv.cluster.topology import Node, Topology
 from respkv.commands.core.table import COMMANDS
 from respkv.reply import RespError
 from respkv.server.commands.transactions import WATCHED_MAX
-from respkv.server.dispatch.queue import Queue
+from respkv.server.session.request import Request
+from respkv.server.session.transaction import Transaction
 from tests.support.running import Wire, redis, respkv, respkv_cluster
 
 needs_redis = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
@@ -346,20 +345,16 @@ def test_what_is_queued_is_bounded(node: int) -> None:
 
 
 def test_a_transaction_that_is_too_large_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    queue = Queue()
-    monkeypatch.setattr("respkv.server.dispatch.queue.COMMANDS_MAX", 2)
-    connection: Any = SimpleNamespace(
-        parser=SimpleNamespace(pending_bytes=0),
-        server=SimpleNamespace(limits=SimpleNamespace(query_buffer_bytes=1 << 30)),
-    )
-    ping = COMMANDS[b"PING"]
+    queue = Transaction()
+    monkeypatch.setattr("respkv.server.session.transaction.COMMANDS_MAX", 2)
+    ping = Request(COMMANDS[b"PING"], [b"PING"])
     for _ in range(2):
-        queue.add(connection, ping, [b"PING"])
+        queue.add(ping)
     with pytest.raises(RespError, match="2 commands"):
-        queue.add(connection, ping, [b"PING"])
-    queue.spoil()
-    queue.add(connection, ping, [b"PING"])
-    assert (queue.broken, queue.commands, queue.bytes) == (True, [], 0)
+        queue.add(ping)
+    queue.abort()
+    queue.add(ping)
+    assert (queue.aborted, queue.requests, queue.bytes) == (True, [], 0)
 
 
 def test_what_one_client_watches_is_bounded(node: int) -> None:

@@ -37,7 +37,7 @@ from respkv.server.auth.access import Access
 from respkv.server.auth.users import USERS_HAVE, USERS_TELL, SharedUsers
 from respkv.server.events import peer_messages as news
 from respkv.server.events.changes import Feed
-from respkv.server.events.channels import CHANNEL, PATTERN, Channels
+from respkv.server.events.channels import Channels
 from respkv.server.events.notify import Notifier
 from respkv.server.events.pubsub import Messaging
 from respkv.server.events.tracking import Tracker, Tracking
@@ -46,6 +46,7 @@ from respkv.server.host.endpoints import ANNOUNCE, Endpoints
 from respkv.server.limits.eviction import SHARD_FULL, Evictor
 from respkv.server.limits.pause import Pause
 from respkv.server.session.session import Session
+from respkv.server.session.subscriptions import CHANNEL, PATTERN
 from respkv.shard.pipeline.batcher import Caller
 from respkv.shard.protocol import messages
 from respkv.shard.protocol.entry import Origin, Written, encode_entry, encode_replies

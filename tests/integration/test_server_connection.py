@@ -20,7 +20,8 @@ from respkv.cluster.slots import slot_of
 from respkv.cluster.topology import Node, Topology
 from respkv.resp.limits import Limits
 from respkv.server.clients.connection import Connection
-from respkv.server.server import DIRECT_BYTES, PAUSED, Server
+from respkv.server.clients.reply_writer import DIRECT_BYTES, ReplyWriter
+from respkv.server.clients.slow_path import PAUSED
 from tests.support.running import HOST, Wire, eventually, respkv
 
 
@@ -404,13 +405,13 @@ def outlet() -> Iterator[tuple[Callable[[bytes], None], Held, socket.socket]]:
         here.setblocking(False)
         there.setblocking(False)
         transport = Held()
-        server = cast("Any", SimpleNamespace(output_bytes_max=0, posted=[], stats=SimpleNamespace(writes=0)))
-        connection = cast("Any", SimpleNamespace(transport=transport, direct_fd=here.fileno(), server=server))
+        writer = ReplyWriter(SimpleNamespace(writes=0), wake=lambda: None)
+        connection = cast("Any", SimpleNamespace(transport=transport, direct_fd=here.fileno(), writer=writer))
         connection.send = lambda data: Connection.send(connection, data)
 
         def send(data: bytes) -> None:
-            server.posted.append((connection, data))
-            Server.send_posted(server)
+            writer.post(connection, data)
+            writer.send_posted()
 
         yield send, transport, there
 
@@ -508,16 +509,15 @@ def test_keys_in_two_slots_of_one_shard_are_taken_only_by_a_command_that_spreads
 
 def test_what_concerns_all_clients_concerns_one_that_has_just_come() -> None:
     """Between its being made and its being admitted a turn may pass, and in it a pause may begin."""
-    server: Any = MagicMock()
-    server.dispatch_reasons, server.limits, server.access.open = 0, Limits(), True
-    server.access.newcomer.return_value.everything = True
-    server.admit.return_value = None
-    server.config.config.tcp_keepalive_s = 0
-    connection = Connection(server, cluster_view=False)
-    assert connection.fast
-    server.dispatch_reasons = PAUSED
+    registry, access = MagicMock(slow_path_reasons=0), MagicMock(open=True)
+    registry.admit.return_value = None
+    connection = Connection(
+        executor=MagicMock(), writer=MagicMock(), registry=registry, access=access, limits=Limits(), cluster_view=False
+    )
+    assert connection.batchable
+    registry.slow_path_reasons = PAUSED
     transport = MagicMock()
     transport.get_extra_info.side_effect = {"sockname": "/socket"}.get
     connection.connection_made(transport)
-    assert connection.dispatch_reasons == PAUSED
-    assert not connection.fast
+    assert connection.slow_path_reasons == PAUSED
+    assert not connection.batchable

@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from respkv.admin.client import parse_info
-from respkv.server.clients.connection import BURST_COMMANDS, PIECES_MAX
+from respkv.server.dispatch.runner import SEGMENT_COMMANDS, SEGMENTS_IN_FLIGHT_MAX
 from respkv.server.limits.fairness import SHARE_S, TURN_S, Shares
 from tests.support.running import Wire, eventually, respkv
 
@@ -58,7 +58,7 @@ def test_writes_of_a_long_pipeline_do_not_pile_up_before_those_of_others(port: i
         while done < 19_000:
             other.send("GET n", "INCR other", "GET n")
             at_once, _, done = (int(cast("bytes", other.reply())) for _ in range(3))
-            assert done - at_once <= PIECES_MAX * BURST_COMMANDS
+            assert done - at_once <= SEGMENTS_IN_FLIGHT_MAX * SEGMENT_COMMANDS
 
 
 def test_a_client_that_ends_in_the_middle_gets_all_its_replies(port: int) -> None:
@@ -87,7 +87,7 @@ class Client:
     def __init__(self, shares: Shares, order: list[Client]) -> None:
         self._shares, self._order = shares, order
 
-    def go_on(self) -> None:
+    def resume(self, reason: int) -> None:
         self._order.append(self)
         assert self._shares.until(5.0) > 5.0
         self._shares.spent_s += SHARE_S
@@ -119,7 +119,7 @@ def test_who_begins_has_a_whole_share_so_that_a_short_pipeline_is_not_cut() -> N
 
 def test_a_fault_costs_its_client_and_no_other() -> None:
     class Faulty:
-        def go_on(self) -> None:
+        def resume(self, reason: int) -> None:
             raise ValueError("a fault")
 
     shares = Shares(lambda: None)

@@ -33,8 +33,7 @@ from respkv.raft.log import ShardLog
 from respkv.raft.messages import ACK, Ack, Append
 from respkv.raft.pysyncobj_adapter import Core
 from respkv.raft.replication import Sending
-from respkv.server.clients import pipeline
-from respkv.server.dispatch import router
+from respkv.server.dispatch import batched, general
 from respkv.shard.handle import Proposer
 from respkv.shard.pipeline.applier import Applying
 from respkv.shard.pipeline.batcher import ClientBatch
@@ -468,13 +467,13 @@ def log_not_reset(replace: Callable[..., None]) -> None:
 
 @mutation("a read does not wait for the writes before it in its pipeline", burst_max=8)
 def own_writes_unseen(replace: Callable[..., None]) -> None:
-    for module in (router, pipeline):
-        replace(module, "has_open_writes", lambda connection, burst, proposer: False)
+    for module in (general, batched):
+        replace(module, "has_writes_in_flight", lambda connection, batch, proposer: False)
 
 
 @mutation("a read is answered without a lease", **_LONELY, burst_max=1, read_mode="lease")
 def answered_without_lease(replace: Callable[..., None]) -> None:
-    answer = pipeline.Runner._answer
+    answer = batched.BatchedRoute.read
 
     class Before:
         """A time before the end of any lease, even of one that there never was."""
@@ -488,7 +487,7 @@ def answered_without_lease(replace: Callable[..., None]) -> None:
     def without(self: Any, connections: Any, commands: Any, now: float, until: float, *, in_order: bool) -> Any:
         return answer(self, connections, commands, cast("Any", Before()), until, in_order=in_order)
 
-    replace(pipeline.Runner, "_answer", without)
+    replace(batched.BatchedRoute, "read", without)
 
 
 @mutation("a value stays at hand when it has changed", **_SMALL, **_BUSY, burst_max=1, kinds=("string",), keys=1)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 
@@ -27,9 +27,7 @@ from respkv.config import Config
 from respkv.config.live import Live
 from respkv.keyspace.system import NONE, SystemRecord
 from respkv.reply import RespError
-
-if TYPE_CHECKING:
-    from respkv.server.clients.connection import Connection
+from respkv.server.clients.connection import Connection
 
 log = structlog.get_logger()
 
@@ -135,8 +133,8 @@ class Access:
                 old, session.user = session.user, user
                 if self._must_stop_listening(connection, old, user):
                     connection.revoke()
-                elif (blocked := connection.server.blocked.get(session.id)) is not None:
-                    blocked.check_permissions()
+                elif connection.blocked is not None:
+                    connection.blocked.check_permissions()
             connection.permissions_changed()
 
     def _must_stop_listening(self, connection: Connection, old: User, new: User) -> bool:
@@ -173,6 +171,11 @@ class Access:
     def without_password(self) -> bool:
         """Whether anybody is `default`, which `protected-mode` keeps strangers from."""
         return self.users[DEFAULT].open
+
+    @property
+    def is_protected(self) -> bool:
+        """Whether `protected-mode` restricts the node to local clients because `default` has no password."""
+        return self._live.config.protected_mode and self.without_password
 
     def warning(self) -> str | None:
         """What to tell the operator if no password keeps anybody out of a node that listens for other machines: that

@@ -41,7 +41,7 @@ from respkv.net.schema import Count, Shape, require
 from respkv.raft.log import Standing
 from respkv.reply import Reply, RespError
 from respkv.server.auth.access import Access
-from respkv.server.session.bursts import Awaited
+from respkv.server.clients.batches import InternalBatch
 from respkv.shard.handle import Proposer
 from respkv.shard.protocol.operations import system_op
 from respkv.storage.record import CRC_RESIDUE
@@ -188,9 +188,9 @@ class SharedUsers:
 
     async def _propose(self, args: list[bytes]) -> Reply:
         """One attempt to replace the record: what the shard replies."""
-        proposal = Awaited(sum(map(len, args)))
+        proposal = InternalBatch(sum(map(len, args)))
         self._proposer.write(proposal, 0, args)
-        await proposal.over
+        await proposal.completed
         return proposal.replies[0]
 
     async def _all_have(self, version: int) -> None:

@@ -1,1 +1,1 @@
-"""What a client's bytes meet first: the connection, and the commands that it runs itself."""
+"""Client connections: the transport, the order of replies, flow control and the registry of clients."""

@@ -1,117 +1,193 @@
-"""A client's connection: bytes in, commands run in order, replies out in order.
+"""One client connection: parses the input, has the commands executed in order, and writes the replies in order.
 
-What one readable event brings waits for the turn if it is short. `respkv.server.clients.pipeline` runs the commands, in
-pieces if there are many. What is answered at once is written at once; otherwise it waits in line as a `Burst`, and is
-written, with those behind it, when its last reply has come.
-
-Back-pressure: reading stops while the client does not take its replies, and while it has too much under way.
+A small read waits for the loop iteration, so that the commands of many clients are executed together. Replies that are
+not available immediately wait in the connection's `ReplyQueue`. `FlowControl` stops reading while the client does not
+consume its replies or has too much in flight.
 """
 
 from __future__ import annotations
 
 import asyncio
 import socket
-from collections import deque
-from typing import TYPE_CHECKING, Any, cast
+from collections.abc import Sequence
+from typing import Any, Final, Protocol, cast
+
+import structlog
 
 from respkv import errors
 from respkv.acl.user import User
-from respkv.raft.group import Clock
+from respkv.reply import RespError
 from respkv.resp.encoder import encode
-from respkv.resp.limits import ProtocolError
+from respkv.resp.limits import Limits, ProtocolError
 from respkv.resp.parser import Parser
-from respkv.server.limits.fairness import FOREVER
-from respkv.server.session.bursts import Burst, Pushed, Singles
-from respkv.server.session.session import HEARD, Session
-from respkv.server.session.sockets import address_of, hang_up, keep_alive
+from respkv.server.clients.flow_control import BUSY, HELD, WRITE_BLOCKED, YIELDED, FlowControl
+from respkv.server.clients.reply_queue import COMMAND_BYTES_MAX, ENTRIES_MAX, QueuedReplies, ReplyQueue
+from respkv.server.clients.reply_writer import ReplyWriter
+from respkv.server.clients.slow_path import SESSION_REASONS, session_reasons
+from respkv.server.clients.sockets import address_of, hang_up
+from respkv.server.session.session import REPLY_ON, Session
 from respkv.system import platform
 
-if TYPE_CHECKING:
-    from respkv.server.server import Server
+log = structlog.get_logger()
 
-BURST_COMMANDS = 512
-OPEN_BURSTS_MAX = 64
-OPEN_BYTES_MAX = 1 << 20
-PIECES_MAX = 2  # of a long pipeline that wait to be run
-WRITE_BUFFER_BYTES = 1 << 20
-SHORT_BYTES = 4096  # what is longer is run at once
+WRITE_BUFFER_BYTES: Final = 1 << 20
+SMALL_READ_BYTES: Final = 4096  # a larger read is executed immediately
 
-# Why all commands of a client go through dispatch (`Connection.dispatch_all`); `respkv.server.server` has the reasons
-# that concern every client.
-RESTRICTED, SUBSCRIBED, TRACKED, MUTED, IN_TRANSACTION, ELSEWHERE = (1 << bit for bit in range(8, 14))
-_OF_THE_SESSION = RESTRICTED | SUBSCRIBED | TRACKED | MUTED | IN_TRANSACTION | ELSEWHERE
+
+class Executor(Protocol):
+    """Executes the commands of connections. `arrived` lists the connections whose `chunk` is waiting."""
+
+    arrived: list[Connection]
+
+    def run_arrived(self) -> None:
+        """Parses and executes the waiting chunks."""
+
+    def execute(self, connection: Connection, commands: list[list[bytes]], size: int) -> list[list[bytes]]:
+        """Executes commands that took `size` bytes on the wire. Returns those that have to wait."""
+
+    def execute_backlog(self, connection: Connection, commands: list[list[bytes]]) -> list[list[bytes]]:
+        """Executes commands that had to wait. Returns those that have to wait again."""
+
+    def count_error(self, args: Sequence[bytes], error: RespError) -> None:
+        """Records that a command was answered with an error."""
+
+    def is_congested(self, batch: QueuedReplies) -> bool:
+        """Returns whether a shard that the batch writes to has too many bytes in flight."""
+
+
+class Registry(Protocol):
+    """Keeps track of open connections. `slow_path_reasons` holds the reasons that apply to every client."""
+
+    slow_path_reasons: int
+
+    def admit(self, connection: Connection, *, protected: bool) -> RespError | None: ...
+
+    def unsubscribe(self, connection: Connection) -> None: ...
+
+    def remove(self, connection: Connection) -> None: ...
+
+
+class Authenticator(Protocol):
+    """Decides what a client may do before it has logged in."""
+
+    @property
+    def open(self) -> bool: ...
+
+    @property
+    def is_protected(self) -> bool: ...
+
+    def newcomer(self) -> User: ...
+
+
+class BlockedCommand(Protocol):
+    """A blocking command, such as BLPOP, that is waiting for a key."""
+
+    def cancel(self) -> None: ...
+
+    def check_permissions(self) -> None: ...
 
 
 class Connection(asyncio.Protocol):
-    """One client. Created by the listeners; `cluster_view` says which door."""
+    """The connection of one client. `cluster_view` is true for the Redis Cluster listener.
 
-    def __init__(self, server: Server, cluster_view: bool) -> None:
-        self.server = server
-        access = server.access
-        self.session: Session = Session(cluster_view=cluster_view, user=access.newcomer(), authenticated=access.open)
-        self.dispatch_reasons = server.dispatch_reasons
-        self.waiting: deque[Burst | Singles | Pushed] = deque()
-        self.closing = self.held = self.listens = False
-        self.flush_scheduled = False
-        self.protocol_error: str | None = None
-        self.parser = Parser(server.limits, authenticated=self.session.authenticated)
-        self.chunk = b""  # waits to be run, in this turn
+    Attributes:
+        batchable: the client's commands may take the batched route.
+        chunk: received bytes that will be executed in this loop iteration.
+        closing: no further command is executed.
+        direct_fd: the descriptor to write replies to, or -1 if they must go through the transport (TLS).
+        half_closed: the client has closed its side but is still owed replies.
+    """
+
+    def __init__(
+        self,
+        *,
+        executor: Executor,
+        writer: ReplyWriter,
+        registry: Registry,
+        access: Authenticator,
+        limits: Limits,
+        cluster_view: bool,
+    ) -> None:
+        self.executor = executor
+        self.writer = writer
+        self._registry = registry
+        self._access = access
+        self.session = Session(cluster_view=cluster_view, user=access.newcomer(), authenticated=access.open)
+        self.parser = Parser(limits, authenticated=self.session.authenticated)
+        self.reply_queue = ReplyQueue()
+        self.flow = FlowControl()
         self.transport: asyncio.Transport | None = None
-        self.direct_fd = -1  # to write to; -1 if only the transport can
-        self._backlog: list[list[bytes]] = []
-        self.half_closed = False  # the client has closed its side, and has still replies to get
-        self.open_bytes = 0
-        self.reading = True
-        self._running = False  # commands are being run, of which some may still be to come
-        self._put_off = False  # others have their turn (`respkv.server.limits.fairness`)
-        self._write_blocked = False
-        self.update_reasons()
+        self.direct_fd = -1
+        self.chunk = b""
+        self.blocked: BlockedCommand | None = None
+        self.protocol_error: str | None = None
+        self.closing = self.half_closed = self.flush_scheduled = self.batchable = False
+        self.slow_path_reasons = registry.slow_path_reasons
+        self._executing = False
+        self.update_slow_path()
 
     # -- asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = transport = cast("asyncio.Transport", transport)
-        session = self.session
-        here = transport.get_extra_info("sockname")
-        session.is_unix = not isinstance(here, tuple)
-        there = here if session.is_unix else transport.get_extra_info("peername")  # a path is the only one there is
-        session.address, session.local_address = address_of(there), address_of(here)
+        self.transport = self.flow.transport = transport = cast("asyncio.Transport", transport)
+        session, access = self.session, self._access
+        local = transport.get_extra_info("sockname")
+        session.is_unix = not isinstance(local, tuple)
+        remote = local if session.is_unix else transport.get_extra_info("peername")  # a Unix client has no address
+        session.address, session.local_address = address_of(remote), address_of(local)
         transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         session.is_tls = transport.get_extra_info("sslcontext") is not None
         self.direct_fd = -1 if session.is_tls else self.fd
-        keep_alive(transport.get_extra_info("socket"), self.server.config.config.tcp_keepalive_s)
-        access = self.server.access
-        # Since it was made a turn has passed, or a TLS handshake: much may have changed.
-        self.dispatch_reasons = self.server.dispatch_reasons
+        # A loop iteration or a TLS handshake has passed since `__init__`, so these may have changed.
+        self.slow_path_reasons = self._registry.slow_path_reasons
         session.user, session.logged_in = access.newcomer(), access.open
         self.permissions_changed()
-        refusal = self.server.admit(self)
-        if refusal is not None:
-            transport.write(encode(refusal, 2))
+        rejection = self._registry.admit(self, protected=access.is_protected)
+        if rejection is not None:
+            transport.write(encode(rejection, 2))
             transport.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self.chunk:
-            self.server.runner.run_arrived()
-        self.server.traffic.gone(self.socket)
-        self.transport = None
+            self.executor.run_arrived()
         self.closing = True
-        self._backlog.clear()
-        self.server.forget(self)
+        self.flow.backlog.clear()
+        self._registry.remove(self)  # its listeners still read the socket's byte counters
+        self.transport = self.flow.transport = None
+        if self.blocked is not None:
+            self.blocked.cancel()
 
     def data_received(self, data: bytes) -> None:
-        runner = self.server.runner
+        executor = self.executor
         if self.chunk:
-            runner.run_arrived()
-        if not runner.arrived:
-            self.server.wake()
+            executor.run_arrived()
+        if not executor.arrived:
+            self.writer.wake()
         self.chunk = data
-        runner.arrived.append(self)
-        if len(data) > SHORT_BYTES:
-            runner.run_arrived()
+        executor.arrived.append(self)
+        if len(data) > SMALL_READ_BYTES:
+            executor.run_arrived()
+
+    def eof_received(self) -> bool:
+        """Keeps the connection open until a client that has closed its side has received its replies."""
+        if self.chunk:
+            self.executor.run_arrived()
+            self.writer.send_posted()
+        if self.blocked is not None:  # the client is probably gone and must not be given an element
+            return False
+        self.half_closed = bool(self.reply_queue or self.flow.backlog)
+        return self.half_closed
+
+    def pause_writing(self) -> None:
+        self.flow.pause(WRITE_BLOCKED)
+
+    def resume_writing(self) -> None:
+        self.resume(WRITE_BLOCKED)
+
+    # -- commands
 
     def parse(self, data: bytes) -> list[list[bytes]]:
-        """The commands that are complete with `data`, which one read has brought."""
+        """Returns the commands that `data` completes. A protocol error is reported after their replies."""
         if self.closing:
             return []
         try:
@@ -120,360 +196,245 @@ class Connection(asyncio.Protocol):
             self.protocol_error = error.text
             return error.commands
 
-    def take(self, commands: list[list[bytes]], size: int) -> None:
-        """Runs what one read of `size` bytes has brought, or puts it off."""
-        if self.closing:
-            return
-        self.run(commands, size)
-        if self.protocol_error is not None and not self._backlog:
-            self._end_with_protocol_error()
-
-    def run(self, commands: list[list[bytes]], size: int) -> None:
-        """Runs what one read has brought, `size` bytes on the wire; what cannot be run yet is put off."""
-        stats = self.server.stats
-        stats.reads += 1
-        stats.commands += len(commands)
-        if self._backlog or not self.reading:
-            self._backlog += commands
-            if self.listens and len(self._backlog) > BURST_COMMANDS and self.transport is not None:
-                self.transport.pause_reading()
+    def submit(self, commands: list[list[bytes]], size: int) -> None:
+        """Executes the commands of one read of `size` bytes, or adds them to the backlog during a pause."""
+        flow = self.flow
+        if flow.reasons:
+            flow.defer(commands)
         elif commands:
             self._execute(commands, size)
-            self._go_on()
+            if self.flow.reasons and not self.reply_queue:  # no batch is in flight whose completion would resume
+                self.resume()
+        if self.protocol_error is not None and not flow.backlog:
+            self._close_with_protocol_error()
 
-    def eof_received(self) -> bool:
-        """A client that closes its side still gets the replies of what it sent."""
-        if self.chunk:
-            self.server.runner.run_arrived()
-            self.server.send_posted()
-        if self.session.id in self.server.blocked:  # nobody is there any more to whom something could be given
-            return False
-        self.half_closed = bool(self.waiting or self._backlog)
-        return self.half_closed
+    def resume(self, reason: int = 0) -> None:
+        """Clears a pause reason, executes the backlog if possible, and reads again once little is in flight."""
+        flow, queue = self.flow, self.reply_queue
+        flow.clear(reason)
+        if self._executing or flow.reasons & (HELD | YIELDED | WRITE_BLOCKED):
+            return
+        if flow.backlog:
+            backlog, flow.backlog = flow.backlog, []
+            self._execute(backlog, None)
+        if flow.backlog or flow.reasons & WRITE_BLOCKED or len(queue) >= ENTRIES_MAX // 2:
+            return
+        if self.protocol_error is not None and not self.closing:
+            self._close_with_protocol_error()
+        if queue.command_bytes <= COMMAND_BYTES_MAX:
+            flow.resume_reading()
 
-    def pause_writing(self) -> None:
-        self._write_blocked = True
-        self.pause()
-
-    def resume_writing(self) -> None:
-        self._write_blocked = False
-        self._continue()
-
-    # -- running commands
-
-    def _execute(self, commands: list[list[bytes]], size: int) -> None:
-        """Runs commands in pieces, as long as the client takes what is written in between and has a share left."""
-        shares, one = self.server.shares, len(commands) == 1
-        began_at = 0.0 if one else Clock.now()
-        until = FOREVER if one else shares.until(began_at)
-        self._running = True
+    def _execute(self, commands: list[list[bytes]], size: int | None) -> None:
+        """Executes commands and puts the remainder in the backlog. `size` is None if they come from the backlog."""
+        self._executing = True
         try:
-            while commands and not (self._write_blocked or self.closing or self.held):
-                if not one and Clock.now() >= until:
-                    self._put_off = True
-                    shares.put_off(self)
-                    break
-                piece_size = size * BURST_COMMANDS // max(len(commands), BURST_COMMANDS)
-                rest = self.server.runner.run(self, commands[:BURST_COMMANDS], piece_size, until)
-                commands = rest + commands[BURST_COMMANDS:]
-                if not commands or (rest and self.waiting) or self._has_many_to_run():
-                    break
-                self.server.send_posted()
+            if size is None:
+                rest = self.executor.execute_backlog(self, commands)
+            else:
+                rest = self.executor.execute(self, commands, size)
         finally:
-            self._running = False
-            if not one:
-                shares.spent_s += Clock.now() - began_at
-        if commands and not self.closing:
-            self._backlog = commands
-            self.pause()
-        elif not self.waiting and (self.closing or (self.half_closed and self.protocol_error is None)):
+            self._executing = False
+        if rest and not self.closing:
+            self.flow.backlog = rest
+            self.flow.pause(BUSY)
+        elif not self.reply_queue and (self.closing or (self.half_closed and self.protocol_error is None)):
             self._close()
 
-    def _has_many_to_run(self) -> bool:
-        """Whether so many commands of a long pipeline wait to be run that what others send should come next."""
-        waiting = self.waiting
-        return len(waiting) >= PIECES_MAX and isinstance(last := waiting[-1], Burst) and last.replies[-1:] == [b""]
+    def set_slow_path(self, reason: int, on: bool) -> None:
+        """Sets or clears one reason for which all commands of the client take the general route."""
+        self.slow_path_reasons = self.slow_path_reasons | reason if on else self.slow_path_reasons & ~reason
+        self.batchable = not self.slow_path_reasons and not self.closing
 
-    def line_up(self, burst: Burst) -> None:
-        """Writes the replies if they are all there and nothing is before them; else they wait in line."""
-        if burst.pending or self.waiting:
-            self.waiting.append(burst)
-            self.open_bytes += burst.size
-            if len(self.waiting) >= OPEN_BURSTS_MAX or self.open_bytes > OPEN_BYTES_MAX or self.server.crowded(burst):
-                self.pause()
-            if not burst.pending:
-                self.flush()
-        else:
-            self.write(burst.wire())
-            if self.closing:
-                self._close()
+    def update_slow_path(self) -> None:
+        """Recomputes the slow-path reasons that depend on the session. Must be called after the session changes."""
+        self.slow_path_reasons = self.slow_path_reasons & ~SESSION_REASONS | session_reasons(self.session)
+        self.batchable = not self.slow_path_reasons and not self.closing
 
     # -- replies
 
-    def settled(self, burst: Burst) -> None:
-        """A burst has all its replies."""
-        waiting = self.waiting
-        if len(waiting) == 1 and waiting[0] is burst and self.reading and not (self.closing or self.half_closed):
-            waiting.clear()
-            self.open_bytes = 0
-            self.write(burst.wire())
+    def enqueue(self, batch: QueuedReplies) -> None:
+        """Writes the replies of a batch if it is complete and next in order. Otherwise the batch joins the queue."""
+        if batch.pending or self.reply_queue:
+            if self.reply_queue.add(batch) or self.executor.is_congested(batch):
+                self.flow.pause(BUSY)
+            if not batch.pending:
+                self.flush()
         else:
-            self.server.finished(self)
+            self.write(batch.encoded_for(self))
+            if self.closing:
+                self._close()
+
+    def batch_completed(self, batch: QueuedReplies) -> None:
+        """Writes the replies of a batch that has just become complete, or schedules a flush."""
+        queue = self.reply_queue
+        if len(queue) == 1 and queue[0] is batch and not (self.flow.reasons or self.closing or self.half_closed):
+            queue.clear()
+            queue.command_bytes = 0
+            self.write(batch.encoded_for(self))
+        else:
+            self.writer.schedule_flush(self)
 
     def flush(self) -> None:
-        """Writes the replies of the bursts at the head of the line that are complete."""
+        """Writes the complete batches at the head of the reply queue, then resumes or closes the connection."""
         self.flush_scheduled = False
-        waiting = self.waiting
-        out: list[bytes] = []
-        long = False
-        while waiting and waiting[0].pending == 0:
-            burst = waiting.popleft()
-            if type(burst) is not Singles:  # whose size is that of all its clients' commands
-                self.open_bytes -= burst.size
-            data = burst.wire(self)
-            if isinstance(data, bytes):
-                out.append(data)
-            else:
-                out += data
-                long = True
-        if out:
-            self.write(out if long else b"".join(out))
-        if self._running:  # whoever runs them goes on, or closes
+        data = self.reply_queue.pop_complete(self)
+        if data is not None:
+            self.write(data)
+        if self._executing:  # `_execute` and its callers resume or close
             return
-        if not waiting and (self.closing or self.half_closed) and not self._backlog:
+        if not self.reply_queue and (self.closing or self.half_closed) and not self.flow.backlog:
             self._close()
-            return
-        if not self.reading and not self._write_blocked:
-            self._continue()
+        elif self.flow.reasons:
+            self.resume()
 
     def write(self, data: bytes | list[bytes]) -> None:
-        """Short replies leave at the end of the turn, together with those of other clients; long ones at once."""
+        """Writes bytes at the end of the loop iteration, or the chunks of a large reply immediately."""
         if isinstance(data, bytes):
-            self.server.post(self, data)
+            self.writer.post(self, data)
         else:
-            self.server.send_posted()
-            self.server.stats.writes += len(data)
-            for part in data:
-                self.send(part)
+            self.writer.send_chunks(self, data)
 
     def send(self, data: bytes) -> None:
-        """Hands `data` to the transport, and closes the connection if the client takes too little of it."""
+        """Passes `data` to the transport and disconnects the client if it exceeds the output buffer limit."""
         transport = self.transport
         if transport is None:
             return
         transport.write(data)
-        limit = self.server.output_bytes_max
+        limit = self.writer.output_bytes_max
         if limit and transport.get_write_buffer_size() > limit:
-            self.server.log_output_limit(self)
+            log.warning("client_output_limit", client=self.session.id, address=self.session.address)
             self.abort()
 
     def push(self, data: bytes) -> None:
-        """Writes a message that answers no command, behind the replies that are under way."""
-        waiting = self.waiting
-        if not waiting:
+        """Writes an out-of-band message after the replies that are in flight."""
+        if self.reply_queue:
+            self.reply_queue.add_message(data)
+        else:
             self.write(data)
-            return
-        last = waiting[-1]
-        if not isinstance(last, Pushed):
-            waiting.append(last := Pushed())
-        last.add(data)
 
-    # -- flow control
-
-    def pause(self) -> None:
-        """Reads no more for now."""
-        if self.reading and self.transport is not None:
-            self.reading = False
-            self.transport.pause_reading()
-
-    def hold(self) -> None:
-        """No further command is run before `release`: one that is under way must have ended."""
-        self.held = True
-        self.pause()
-
-    def listen(self) -> None:
-        """Takes what the client sends nevertheless, some of it at least: so it is noticed when it goes."""
-        self.listens = True
-        if self.transport is not None:
-            self.transport.resume_reading()
-
-    def release(self) -> None:
-        """To be called before the burst that the command belongs to has its last reply: then the rest is run."""
-        self.held = self.listens = False
-
-    def _go_on(self) -> None:
-        """What was put off is taken up at once if nothing is under way that will do so."""
-        if not (self.waiting or self.reading):
-            self._continue()
-
-    def go_on(self) -> None:
-        """The others have had their turn."""
-        self._put_off = False
-        self._continue()
-
-    def _continue(self) -> None:
-        """Takes up what was put off, and reads on once that is done and not too much is under way."""
-        if self.held or self._running or self._put_off:
-            return
-        if self._backlog and not self._write_blocked:
-            backlog, self._backlog, began_at = self._backlog, [], Clock.now()
-            self._execute(backlog, 0)
-            self.server.stats.together_s += Clock.now() - began_at
-        if self._backlog or self._write_blocked or len(self.waiting) >= OPEN_BURSTS_MAX // 2:
-            return
-        if self.protocol_error is not None and not self.closing:
-            self._end_with_protocol_error()
-        if not self.reading and self.transport is not None and self.open_bytes <= OPEN_BYTES_MAX:
-            self.reading = True
-            self.transport.resume_reading()
-
-    def resume(self) -> None:
-        """The same, where nothing of that command is under way."""
-        self.release()
-        self._continue()
-
-    def dispatch_all(self, reason: int, on: bool) -> None:
-        """While there is any reason, every command goes through `dispatch`."""
-        self.dispatch_reasons = self.dispatch_reasons | reason if on else self.dispatch_reasons & ~reason
-        self.fast = not self.dispatch_reasons and not self.closing
-
-    def update_reasons(self) -> None:
-        """Brings the reasons up to date that lie in what the client has asked for."""
-        session = self.session
-        tracker = session.tracker
-        reasons = IN_TRANSACTION if session.transaction is not None else 0
-        if not (session.authenticated and session.user.everything):
-            reasons |= RESTRICTED
-        if session.subscriptions is not None and session.protocol == 2:
-            reasons |= SUBSCRIBED
-        if tracker is not None and (tracker.noloop or not tracker.bcast):
-            reasons |= TRACKED
-        if session.muted != HEARD:
-            reasons |= MUTED
-        if session.database:
-            reasons |= ELSEWHERE
-        self.dispatch_reasons = self.dispatch_reasons & ~_OF_THE_SESSION | reasons
-        self.fast = not self.dispatch_reasons and not self.closing
-
-    # -- the end
+    # -- closing
 
     def close_after_replies(self) -> None:
-        """No further command is run; the connection closes when the replies so far are out."""
+        """Stops executing commands. The connection closes when the current batch's replies have been written."""
         self.closing = True
-        self.fast = False
-        self._backlog.clear()
+        self.batchable = False
+        self.flow.backlog.clear()
 
     def close_when_answered(self) -> None:
-        """The server stops: what was run is answered first, nothing more is run."""
+        """Stops executing commands and closes the connection as soon as no reply is outstanding."""
         self.close_after_replies()
-        if not self.waiting:
+        if not self.reply_queue:
             self._close()
 
     def close_now(self) -> None:
-        """The server stops: what was written is still sent, nothing more is read."""
+        """Closes the connection without waiting for outstanding replies. Data already written is still sent."""
         self.closing = True
         self._close()
 
     def revoke(self) -> None:
-        """Disconnects a client that has lost its user or its rights.
+        """Disconnects a client that has lost its user or its permissions.
 
         Commands in flight still get their replies, because the client may have requested the change itself. A blocked
         command is cancelled, and no further messages are pushed.
         """
-        self.server.detach(self)
-        if self.waiting and not self.session.blocked:
+        self._registry.unsubscribe(self)
+        if self.reply_queue and not self.session.blocked:
             self.close_after_replies()
         else:
             self.abort()
 
     def abort(self) -> None:
-        """Closes the connection at once. A blocked command is withdrawn before any later write can serve it."""
+        """Closes the connection immediately. A blocked command is cancelled before any later write can serve it."""
         self.closing = True
-        self.fast = False
-        blocked = self.server.blocked.get(self.session.id)
-        if blocked is not None:
-            blocked.leave()
+        self.batchable = False
+        if self.blocked is not None:
+            self.blocked.cancel()
         if self.transport is not None:
             self.transport.abort()
 
-    def _end_with_protocol_error(self) -> None:
+    def _close_with_protocol_error(self) -> None:
         text, self.protocol_error = self.protocol_error or "", None
         if self.closing:
             return
         self.closing = True
-        self.waiting.append(Burst(self, 0, [encode(errors.protocol(text), self.session.protocol)], []))
+        if self.session.reply_mode == REPLY_ON:
+            self.push(encode(errors.protocol(text), self.session.protocol))
         self.flush()
 
     def _close(self) -> None:
-        """The last replies, which are posted, leave together with the end of the connection: a client that takes it
-        back into a pool when it has the reply to QUIT is to see that it is no good."""
+        """Sends the last replies together with the FIN.
+
+        A client that returns the connection to a pool after the reply to QUIT then sees that it is closed.
+        """
         transport = self.transport
-        ends_itself = transport is not None and transport.can_write_eof()  # not with TLS
-        if ends_itself:
+        can_half_close = transport is not None and transport.can_write_eof()  # false with TLS
+        if can_half_close:
             platform.cork(self.socket)
-        self.server.send_posted()
+        self.writer.send_posted()
         if transport is not None:
-            if ends_itself and not transport.get_write_buffer_size():
-                hang_up(self.socket, socket.SHUT_WR)  # the transport would do it a turn later
+            if can_half_close and not transport.get_write_buffer_size():
+                hang_up(self.socket, socket.SHUT_WR)  # the transport would do this one loop iteration later
             transport.close()
 
-    @property
-    def socket(self) -> Any:
-        """The client's socket, None when it is closed."""
-        return self.transport.get_extra_info("socket") if self.transport is not None else None
+    # -- authentication
 
     def authenticated(self, user: User) -> None:
-        """The client has shown that it is `user`."""
+        """Records that the client has logged in as `user`."""
         self.session.user, self.session.logged_in = user, True
         self.permissions_changed()
 
-    def deauthenticated(self) -> None:
-        """RESET: back to what a new connection may do."""
-        access = self.server.access
-        self.server.detach(self)
-        self.session.reset(user=access.newcomer(), authenticated=access.open)
+    def reset(self) -> None:
+        """Restores the state and the permissions of a new connection, as RESET does."""
+        self._registry.unsubscribe(self)
+        self.session.reset(user=self._access.newcomer(), authenticated=self._access.open)
         self.permissions_changed()
 
     def permissions_changed(self) -> None:
-        """The session's user is another one, or may do other things."""
+        """Applies a change of the session's user or of that user's permissions."""
         session = self.session
-        session.authenticated = self.parser.authenticated = session.logged_in or self.server.access.open
-        self.update_reasons()
+        session.authenticated = self.parser.authenticated = session.logged_in or self._access.open
+        self.update_slow_path()
+
+    # -- introspection
 
     @property
-    def is_local(self) -> bool:
-        """Whether it comes from this machine, by an address that others cannot have."""
-        host = self.session.address.rpartition(":")[0].strip("[]")
-        return self.session.is_unix or host == "::1" or host.startswith(("127.", "::ffff:127."))
+    def socket(self) -> Any:
+        """The client's socket, or None after the connection has closed."""
+        return self.transport.get_extra_info("socket") if self.transport is not None else None
 
     @property
     def fd(self) -> int:
-        """The socket's descriptor, -1 when it is closed."""
+        """The socket's descriptor, or -1 after the connection has closed."""
         sock = self.socket
         return int(sock.fileno()) if sock is not None else -1
 
     @property
-    def output_bytes(self) -> int:
-        """What the client has not taken, messages behind replies that are to come included."""
-        waiting = sum(each.size_bytes for each in self.waiting if isinstance(each, Pushed))
-        return waiting + self.unsent_bytes
+    def is_local(self) -> bool:
+        """Whether the client connected through the Unix socket or from a loopback address."""
+        host = self.session.address.rpartition(":")[0].strip("[]")
+        return self.session.is_unix or host == "::1" or host.startswith(("127.", "::ffff:127."))
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the next command waits for a command in flight or for the end of CLIENT PAUSE."""
+        return bool(self.flow.reasons & HELD)
 
     @property
     def is_write_blocked(self) -> bool:
         """Whether the transport's write buffer is above its high-water mark."""
-        return self._write_blocked and self.transport is not None
+        return bool(self.flow.reasons & WRITE_BLOCKED) and self.transport is not None
 
     @property
     def unsent_bytes(self) -> int:
-        """What was handed to the socket and has not left."""
+        """The size of the transport's write buffer."""
         return self.transport.get_write_buffer_size() if self.transport is not None else 0
 
-    def taken_in(self) -> tuple[int, int]:
-        """The bytes of what was not taken up, the beginning of an argument and commands that were put off; and of the
-        arguments of commands that have not all their replies, or are not complete."""
-        query_bytes, argument_bytes = self.parser.pending_bytes, 0
-        if query_bytes:
-            argument_bytes = self.parser.argument_bytes
-        if self._backlog:
-            query_bytes += sum(sum(map(len, args)) for args in self._backlog)
-        return query_bytes - argument_bytes, argument_bytes + self.open_bytes
+    @property
+    def output_bytes(self) -> int:
+        """The size of the write buffer and of the queued out-of-band messages, which the output limits apply to."""
+        return self.unsent_bytes + self.reply_queue.message_bytes
+
+    @property
+    def undelivered_bytes(self) -> int:
+        """The size of the write buffer and of everything in the reply queue."""
+        return self.unsent_bytes + self.reply_queue.reply_bytes

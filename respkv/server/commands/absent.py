@@ -10,7 +10,7 @@ from respkv import REDIS_VERSION, errors
 from respkv.commands.core.table import KeySpec, command
 from respkv.reply import OK, Reply, Verbatim
 from respkv.server.commands.containers import container, declare_help
-from respkv.server.dispatch.router import Call
+from respkv.server.dispatch.call import Call
 
 _RAFT = "respkv replicates each shard by Raft to the nodes that its configuration names (cluster.replicas)"
 _IMPORT = "`respkv import redis://HOST:PORT` copies what another server has, and follows it"
@@ -231,7 +231,7 @@ _MARKS = "░▒▓█"
 )
 def lolwut(call: Call) -> Reply:
     """The ring: 16384 slots from left to right and top to bottom, shaded by their shards."""
-    slots = call.server.topology.slots
+    slots = call.server.router.topology.slots
     step = len(slots) // (_COLUMNS * 16)
     shades = [_MARKS[shard % len(_MARKS)] for shard in slots[::step]]
     rows = ["".join(shades[at : at + _COLUMNS]) for at in range(0, len(shades), _COLUMNS)]

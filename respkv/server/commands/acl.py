@@ -25,7 +25,7 @@ from respkv.fileio.disk import replace_file
 from respkv.reply import OK, OrderedSet, Reply, RespError
 from respkv.server.auth.renaming import original
 from respkv.server.commands.containers import at_most, container, declare_help
-from respkv.server.dispatch.router import LATER, Call, Later
+from respkv.server.dispatch.call import LATER, Call, Later
 
 log = structlog.get_logger()
 
@@ -206,7 +206,7 @@ def acl_setuser(call: Call) -> Later:
     def edit(users: Users) -> tuple[Users, Reply]:
         return users.with_rules(name, rules, every_channel), OK
 
-    call.server.shared_users.change(edit, call.alone())
+    call.server.shared_users.change(edit, call.later_exclusive())
     return LATER
 
 
@@ -228,7 +228,7 @@ def acl_deluser(call: Call) -> Later:
         left = users.without(names)
         return (left, len(users) - len(left)) if len(left) < len(users) else (users, 0)
 
-    call.server.shared_users.change(edit, call.alone())
+    call.server.shared_users.change(edit, call.later_exclusive())
     return LATER
 
 
@@ -260,7 +260,7 @@ def acl_load(call: Call) -> Later:
         loaded = access.read_file(_file(call))
     except UsersError as error:
         raise errors.generic(str(error)) from None
-    answer, before = call.alone(), access.users
+    answer, before = call.later_exclusive(), access.users
 
     def loaded_everywhere(reply: Reply) -> None:
         if reply is OK:

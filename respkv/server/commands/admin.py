@@ -16,7 +16,7 @@ from respkv.commands.core.args import integer
 from respkv.commands.core.table import command
 from respkv.raft.journal import Journal
 from respkv.reply import OK, Reply, Simple
-from respkv.server.dispatch.router import LATER, Call, Later
+from respkv.server.dispatch.call import LATER, Call, Later
 
 _POLL_S = 0.005
 
@@ -84,7 +84,7 @@ def failover(call: Call) -> Reply:
         options.add(option)
     if b"ABORT" in options:
         raise errors.syntax() if len(options) > 1 else errors.generic("No failover in progress.")
-    nodes = [node for node in server.topology.nodes if node.id != server.node and node.id in server.peers.links]
+    nodes = [node for node in server.router.topology.nodes if node.id != server.node and node.id in server.peers.links]
     if not nodes:
         raise errors.generic("FAILOVER requires connected replicas.")
     if b"FORCE" in options and not {b"TO", b"TIMEOUT"} <= options:

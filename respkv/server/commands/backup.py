@@ -14,8 +14,9 @@ from respkv import errors
 from respkv.commands.core.args import integer
 from respkv.commands.core.table import command
 from respkv.reply import OK, Reply, RespError
-from respkv.server.dispatch.router import LATER, Call, Later, failed, has_open_writes
-from respkv.server.session.bursts import Awaited
+from respkv.server.clients.batches import InternalBatch
+from respkv.server.dispatch.call import LATER, Call, Later, internal_error
+from respkv.server.dispatch.shards import has_writes_in_flight
 from respkv.shard.replica.replica import Replica
 from respkv.system import platform
 
@@ -50,8 +51,8 @@ def backup_begin(call: Call) -> Reply | Later:
     replica = call.server.replica(integer(call.args[2]))
     if not replica.group.leader:
         raise _not_leader(replica)
-    term, proposer, barrier = replica.group.term, replica.proposer, Awaited()
-    answer = call.alone()
+    term, proposer, barrier = replica.group.term, replica.proposer, InternalBatch()
+    answer = call.later_exclusive()
 
     def begin(_future: object) -> None:
         try:
@@ -62,11 +63,11 @@ def backup_begin(call: Call) -> Reply | Later:
             else:
                 answer(_take_snapshot(call, replica))
         except Exception as fault:  # noqa: BLE001 - logged by `failed`
-            answer(failed(call.connection, call.args, fault))
+            answer(internal_error(call.connection, call.args, fault))
 
     # Once a linearizable read has been answered here, the data files hold every write acknowledged before it.
-    barrier.over.add_done_callback(begin)
-    submit = proposer.write if has_open_writes(call.connection, call.burst, proposer) else proposer.read
+    barrier.completed.add_done_callback(begin)
+    submit = proposer.write if has_writes_in_flight(call.connection, call.batch, proposer) else proposer.read
     submit(barrier, 0, [b"DBSIZE"])
     return LATER
 

@@ -10,16 +10,16 @@ from respkv.commands.core.args import INT_MAX, at_least, integer, integer_else
 from respkv.commands.core.table import command
 from respkv.raft.group import Clock
 from respkv.reply import OK, Reply, Verbatim
+from respkv.server.clients.batches import PipelineBatch
+from respkv.server.clients.buffers import Buffers
 from respkv.server.clients.connection import Connection
 from respkv.server.commands.client_filters import SYNTAX as FILTERS
 from respkv.server.commands.client_filters import choice, chosen
 from respkv.server.commands.client_lines import line_of
 from respkv.server.commands.connection import is_printable, set_name
 from respkv.server.commands.containers import at_most, container, declare_help
-from respkv.server.dispatch.router import LATER, Call, Later
-from respkv.server.session.buffers import Buffers, buffers
-from respkv.server.session.bursts import reply_bytes
-from respkv.server.session.session import HEARD, SILENT, SKIPS_NEXT, command_name
+from respkv.server.dispatch.call import LATER, Call, Later
+from respkv.server.session.session import REPLY_OFF, REPLY_ON, REPLY_SKIP, command_name
 
 _ADMIN = "admin loading stale noscript"
 _MORE_FILTERS = "9.0.0 Takes more filters, and `NOT-` before the word of a filter"
@@ -170,10 +170,10 @@ def client_list(call: Call) -> Reply:
 def _listing(call: Call, connections: Iterable[Connection]) -> Verbatim:
     now, listed = Clock.now(), list(connections)
     lines = [
-        line_of(c, now, command_name(call.args), _with_running(call, held))
+        line_of(call.server.router, c, now, command_name(call.args), _with_running(call, held))
         if c is call.connection
-        else line_of(c, now, c.session.last_command, held)
-        for c, held in zip(listed, buffers(call.server, listed), strict=True)
+        else line_of(call.server.router, c, now, c.session.last_command, held)
+        for c, held in zip(listed, call.server.clients.buffers(listed), strict=True)
     ]
     return Verbatim(b"".join(line + b"\n" for line in lines))
 
@@ -182,9 +182,9 @@ def _with_running(call: Call, held: Buffers) -> Buffers:
     """With what was read together with the command that is being run, of which Redis's buffer is not rid until it is
     over, and the replies to what was before it."""
     return held._replace(
-        query=held.query + call.burst.size,
+        query=held.query + call.batch.size,
         arguments=held.arguments + sum(map(len, call.args)),
-        replies=held.replies + reply_bytes(call.burst),
+        replies=held.replies + (call.batch.reply_bytes if isinstance(call.batch, PipelineBatch) else 0),
     )
 
 
@@ -296,14 +296,14 @@ def _tell_all(call: Call, milliseconds: int, *, everything: bool) -> Reply | Lat
 def client_reply(call: Call) -> Reply | Later:
     mode, session = call.args[2].upper(), call.session
     if mode == b"ON":
-        session.muted = HEARD
+        session.reply_mode = REPLY_ON
     elif mode == b"OFF":
-        session.muted = SILENT
+        session.reply_mode = REPLY_OFF
     elif mode == b"SKIP":
-        session.muted = session.muted or SKIPS_NEXT
+        session.reply_mode = session.reply_mode or REPLY_SKIP
     else:
         raise errors.syntax()
-    call.connection.update_reasons()
+    call.connection.update_slow_path()
     return OK if mode == b"ON" else LATER
 
 

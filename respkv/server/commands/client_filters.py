@@ -12,7 +12,7 @@ from respkv.commands.core.args import integer_else
 from respkv.raft.group import Clock
 from respkv.server.clients.connection import Connection
 from respkv.server.commands.client_lines import flags_of
-from respkv.server.dispatch.router import Call
+from respkv.server.dispatch.call import Call
 
 Test = Callable[[Connection], bool]
 
@@ -93,7 +93,7 @@ def _test(call: Call, option: bytes, value: bytes) -> Test:
         flags = set(value.decode("latin-1"))
         if not flags <= _FLAGS:
             raise errors.generic(f"Unknown flags found in the provided filter: {errors.quoted(value)}")
-        return lambda connection: flags <= set(flags_of(connection) or "N")
+        return lambda connection: flags <= set(flags_of(call.server.router, connection) or "N")
     if option in (b"MAXAGE", b"IDLE"):
         return _by_time(option.decode().lower(), value)
     raise errors.syntax()

@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-from respkv.cluster.slots import slot_of
 from respkv.keyspace.system import client_key
 from respkv.raft.group import Clock
+from respkv.server.clients.buffers import Buffers
 from respkv.server.clients.connection import Connection
-from respkv.server.events.channels import CHANNEL, PATTERN, SHARD_CHANNEL
-from respkv.server.session.buffers import Buffers, buffers
+from respkv.server.clients.registry import ClientRegistry
+from respkv.server.routing import SlotRouter
+from respkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL
 
 
-def client_line(connection: Connection, command: str) -> bytes:
+def client_line(clients: ClientRegistry, router: SlotRouter, connection: Connection, command: str) -> bytes:
     """What CLIENT LIST tells of a client that runs `command`, without the end of the line."""
-    [held] = buffers(connection.server, [connection])
-    return line_of(connection, Clock.now(), command, held)
+    [held] = clients.buffers([connection])
+    return line_of(router, connection, Clock.now(), command, held)
 
 
-def line_of(connection: Connection, now: float, last_command: str, held: Buffers) -> bytes:
+def line_of(router: SlotRouter, connection: Connection, now: float, last_command: str, held: Buffers) -> bytes:
     """One client as Redis 7.0 shows it, with the library's name and version as 7.2 adds them.
 
     No buffer here is larger than what is in it: nothing of `qbuf` is free, and `rbs` and `rbp` are what `obl` is.
@@ -34,7 +35,7 @@ def line_of(connection: Connection, now: float, last_command: str, held: Buffers
         "name": session.name.decode(),
         "age": int(now - session.created_at),
         "idle": int(now - session.last_at),
-        "flags": flags_of(connection) or "N",
+        "flags": flags_of(router, connection) or "N",
         "db": session.database,
         "sub": len(names[CHANNEL]),
         "psub": len(names[PATTERN]),
@@ -62,18 +63,18 @@ def line_of(connection: Connection, now: float, last_command: str, held: Buffers
     return " ".join(f"{name}={value}" for name, value in fields.items()).encode("utf-8", "surrogateescape")
 
 
-def flags_of(connection: Connection) -> str:
+def flags_of(router: SlotRouter, connection: Connection) -> str:
     """In Redis's letters and order."""
     session, tracker = connection.session, connection.session.tracker
     holds = {
         "O": session.monitors,
         "P": session.subscriptions is not None,
         "x": session.transaction is not None,
-        "b": connection.held or session.blocked,
+        "b": connection.is_held or session.blocked,
         "t": tracker is not None,
         "R": tracker is not None and tracker.broken,
         "B": tracker is not None and tracker.bcast,
-        "d": _is_dirty(connection),
+        "d": _is_dirty(router, connection),
         "c": connection.closing,
         "r": session.readonly,
         "U": session.is_unix,
@@ -83,10 +84,10 @@ def flags_of(connection: Connection) -> str:
     return "".join(letter for letter, on in holds.items() if on)
 
 
-def _is_dirty(connection: Connection) -> bool:
+def _is_dirty(router: SlotRouter, connection: Connection) -> bool:
     """Whether a watched key is known here to have changed: where this node holds no replica, that is never."""
     for key, watched in connection.session.watched.items():
-        proposer = connection.server.proposer_of_slot[slot_of(client_key(key)[1])]
+        proposer = router.proposer_of(client_key(key)[1])
         machine = proposer.machine
         if machine is not None and not machine.is_as_watched(watched, vouch=proposer.leads):
             return True

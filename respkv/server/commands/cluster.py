@@ -12,7 +12,7 @@ Slots and nodes are placed by respkv itself: the subcommands that would move the
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from respkv import errors
 from respkv.cluster.slots import SLOTS
@@ -20,11 +20,8 @@ from respkv.cluster.topology import Node, Shard
 from respkv.commands.core.table import command
 from respkv.reply import OK, Reply, Simple, Verbatim
 from respkv.server.commands.containers import container, declare_help
-from respkv.server.dispatch.router import Call
+from respkv.server.dispatch.call import Call, CommandContext
 from respkv.server.host.endpoints import Endpoint
-
-if TYPE_CHECKING:
-    from respkv.server.server import Server
 
 ONLINE: Final = b"online"
 
@@ -35,27 +32,23 @@ container("CLUSTER", group="cluster", since="3.0.0", summary="Describe the clust
 # --- the map ---
 
 
-def _led_by(server: Server) -> dict[str, list[Shard]]:
+def _led_by(server: CommandContext) -> dict[str, list[Shard]]:
     """Node id to the shards that it leads; only nodes that lead."""
     found: dict[str, list[Shard]] = {}
-    for shard in server.topology.shards:
-        found.setdefault(server.owner(shard), []).append(shard)
+    for shard in server.router.topology.shards:
+        found.setdefault(server.router.owner(shard), []).append(shard)
     return found
 
 
-def _ranges(server: Server, shards: list[Shard]) -> list[tuple[int, int]]:
+def _ranges(server: CommandContext, shards: list[Shard]) -> list[tuple[int, int]]:
     """The slots of several shards as ascending ranges (first, last), adjoining ones joined."""
     joined: list[tuple[int, int]] = []
-    for first, last in sorted(pair for shard in shards for pair in server.topology.ranges(shard.id)):
+    for first, last in sorted(pair for shard in shards for pair in server.router.topology.ranges(shard.id)):
         if joined and joined[-1][1] == first - 1:
             joined[-1] = (joined[-1][0], last)
         else:
             joined.append((first, last))
     return joined
-
-
-def _reachable(server: Server, node: str) -> bool:
-    return node == server.node or node in server.peers.links
 
 
 @command(
@@ -79,14 +72,14 @@ def cluster_slots(call: Call) -> Reply:
         for shard in shards:
             replicas = [name for name in shard.replicas if name not in led and _health(server, shard, name) == ONLINE]
             nodes = [_slot_node(call, name) for name in (leader, *replicas)]
-            rows += [[first, last, *nodes] for first, last in server.topology.ranges(shard.id)]
+            rows += [[first, last, *nodes] for first, last in server.router.topology.ranges(shard.id)]
     return sorted(rows, key=lambda row: row[0])
 
 
 def _slot_node(call: Call, name: str) -> Reply:
     endpoint = _endpoint(call, name)
     preferred = endpoint.preferred.encode() or None
-    return [preferred, endpoint.port, call.server.topology.redis_id(name).encode(), endpoint.others]
+    return [preferred, endpoint.port, call.server.router.topology.redis_id(name).encode(), endpoint.others]
 
 
 def _endpoint(call: Call, name: str) -> Endpoint:
@@ -110,32 +103,32 @@ def cluster_shards(call: Call) -> Reply:
     server = call.server
     return [
         {
-            b"slots": [slot for pair in server.topology.ranges(shard.id) for slot in pair],
+            b"slots": [slot for pair in server.router.topology.ranges(shard.id) for slot in pair],
             b"nodes": [_shard_node(call, shard, name) for name in shard.replicas],
         }
-        for shard in server.topology.shards
+        for shard in server.router.topology.shards
     ]
 
 
 def _shard_node(call: Call, shard: Shard, name: str) -> Reply:
     server, endpoint = call.server, _endpoint(call, name)
     fields: dict[bytes, Reply] = {
-        b"id": server.topology.redis_id(name).encode(),
+        b"id": server.router.topology.redis_id(name).encode(),
         b"port": endpoint.plain_port or None,
         b"tls-port": endpoint.tls_port or None,
         b"ip": endpoint.ip.encode(),
         b"endpoint": endpoint.preferred.encode(),
         b"hostname": endpoint.hostname.encode() or None,
-        b"role": b"master" if server.owner(shard) == name else b"replica",
+        b"role": b"master" if server.router.owner(shard) == name else b"replica",
         b"replication-offset": _offset(server, shard, name),
         b"health": _health(server, shard, name),
     }
     return {field: value for field, value in fields.items() if value is not None}
 
 
-def _health(server: Server, shard: Shard, name: str) -> bytes:
+def _health(server: CommandContext, shard: Shard, name: str) -> bytes:
     """`fail`: this node cannot reach it. `loading`: its replica of the shard lacks some of what it had acknowledged."""
-    if not _reachable(server, name):
+    if not server.router.is_reachable(name):
         return b"fail"
     group = server.proposers[shard.id].group
     if group is None:  # only those that have a replica hear how the others are
@@ -144,7 +137,7 @@ def _health(server: Server, shard: Shard, name: str) -> bytes:
     return ONLINE if is_whole else b"loading"
 
 
-def _offset(server: Server, shard: Shard, name: str) -> int:
+def _offset(server: CommandContext, shard: Shard, name: str) -> int:
     """The Raft index that the node's replica has: applied here, acknowledged there; 0 where this node cannot know."""
     group = server.proposers[shard.id].group
     if group is None:
@@ -169,13 +162,13 @@ def _offset(server: Server, shard: Shard, name: str) -> int:
 def cluster_nodes(call: Call) -> Reply:
     server = call.server
     led = _led_by(server)
-    return Verbatim("".join(_node_line(call, node, led) + "\n" for node in server.topology.nodes).encode())
+    return Verbatim("".join(_node_line(call, node, led) + "\n" for node in server.router.topology.nodes).encode())
 
 
 def _node_line(call: Call, node: Node, led: dict[str, list[Shard]]) -> str:
     """`<id> <ip>:<port>@<peer port>[,<name>] <flags> <master> <ping sent> <pong received> <epoch> <link> <ranges>`."""
-    server, topology, endpoint = call.server, call.server.topology, _endpoint(call, node.id)
-    reachable = _reachable(server, node.id)
+    server, topology, endpoint = call.server, call.server.router.topology, _endpoint(call, node.id)
+    reachable = server.router.is_reachable(node.id)
     master = None if node.id in led else _followed(server, node.id)
     flags = ["myself"] if node.id == server.node else []
     flags.append("slave" if master else "master")
@@ -195,9 +188,9 @@ def _node_line(call: Call, node: Node, led: dict[str, list[Shard]]) -> str:
     return " ".join(fields + [str(first) if first == last else f"{first}-{last}" for first, last in ranges])
 
 
-def _followed(server: Server, name: str) -> str | None:
+def _followed(server: CommandContext, name: str) -> str | None:
     """The leader of the first shard that node `name`, which leads none, holds a replica of."""
-    owners = (server.owner(shard) for shard in server.topology.shards_of(name))
+    owners = (server.router.owner(shard) for shard in server.router.topology.shards_of(name))
     return next((owner for owner in owners if owner != name), None)
 
 
@@ -230,12 +223,14 @@ def cluster_replicas(call: Call) -> Reply:
     led = _led_by(server)
     if name not in led:
         raise errors.generic("The specified node is not a master")
-    others = [node for node in server.topology.nodes if node.id not in led and _followed(server, node.id) == name]
+    others = [
+        node for node in server.router.topology.nodes if node.id not in led and _followed(server, node.id) == name
+    ]
     return [_node_line(call, node, led).encode() for node in others]
 
 
 def _known_node(call: Call) -> str:
-    topology, wanted = call.server.topology, call.args[2].decode(errors="replace").lower()
+    topology, wanted = call.server.router.topology, call.args[2].decode(errors="replace").lower()
     name = next((node.id for node in topology.nodes if topology.redis_id(node.id) == wanted), None)
     if name is None:
         raise errors.generic(f"Unknown node {errors.quoted(call.args[2])}")
@@ -255,7 +250,7 @@ def _known_node(call: Call) -> str:
 )
 def cluster_count_failure_reports(call: Call) -> Reply:
     """Nodes do not report failures to each other: 1 if this node has no link to the other, else 0."""
-    return int(not _reachable(call.server, _known_node(call)))
+    return int(not call.server.router.is_reachable(_known_node(call)))
 
 
 @command(
@@ -269,9 +264,9 @@ def cluster_count_failure_reports(call: Call) -> Reply:
     tips="nondeterministic_output",
 )
 def cluster_info(call: Call) -> Reply:
-    server, topology = call.server, call.server.topology
+    server, topology = call.server, call.server.router.topology
     led, counts = _led_by(server), server.peers.counts
-    with_leader = [shard for shard in topology.shards if server.reachable_leader(shard) is not None]
+    with_leader = [shard for shard in topology.shards if server.router.reachable_leader(shard) is not None]
     served = sum(last - first + 1 for first, last in _ranges(server, with_leader))
     fields = {
         "cluster_state": "ok" if served == SLOTS else "fail",
@@ -307,7 +302,7 @@ def _messages(which: str, count: int, pings: int) -> dict[str, int]:
     summary="Tell the ID of this node",
 )
 def cluster_myid(call: Call) -> Reply:
-    return call.server.topology.redis_id(call.server.node).encode()
+    return call.server.router.topology.redis_id(call.server.node).encode()
 
 
 @command(
@@ -323,7 +318,7 @@ def cluster_myshardid(call: Call) -> Reply:
     """The ID of the master."""
     server = call.server
     master = server.node if server.node in _led_by(server) else _followed(server, server.node)
-    return server.topology.redis_id(master or server.node).encode()
+    return server.router.topology.redis_id(master or server.node).encode()
 
 
 @command(
@@ -343,7 +338,7 @@ def cluster_links(call: Call) -> Reply:
     return [
         {
             b"direction": direction,
-            b"node": server.topology.redis_id(name).encode(),
+            b"node": server.router.topology.redis_id(name).encode(),
             b"create-time": link.created_ms,
             b"events": b"rw",
             b"send-buffer-allocated": waiting_bytes,
@@ -410,7 +405,7 @@ for _name, _declared in REFUSED.items():
     tips="nondeterministic_output",
 )
 def cluster_bumpepoch(call: Call) -> Reply:
-    return Simple(b"STILL %d" % call.server.topology.epoch)
+    return Simple(b"STILL %d" % call.server.router.topology.epoch)
 
 
 @command(

@@ -11,7 +11,7 @@ from respkv.commands.core.args import at_least, integer
 from respkv.commands.core.table import command
 from respkv.keyspace.keys import Keys
 from respkv.reply import Reply
-from respkv.server.dispatch.router import Call
+from respkv.server.dispatch.call import Call
 from respkv.shard.state.machine import Machine
 
 
@@ -70,7 +70,7 @@ def cluster_getkeysinslot(call: Call) -> Reply:
 def _keys_in_slot(call: Call, slot: int) -> list[bytes]:
     """The live keys of a slot in the client's database, as this node's replica has them; none if it holds no replica of
     the slot's shard."""
-    machine = call.server.proposer_of_slot[slot].machine
+    machine = call.server.router.proposer_of_slot[slot].machine
     return [] if machine is None else _keys(call, machine).in_slot(slot)
 
 
@@ -157,8 +157,11 @@ def _counts(call: Call) -> dict[int, int]:
     """The number of keys in each slot whose master this node is."""
     server, found = call.server, {}
     for proposer in server.proposers:
-        if proposer.machine is not None and server.owner(server.topology.shards[proposer.shard]) == server.node:
+        if (
+            proposer.machine is not None
+            and server.router.owner(server.router.topology.shards[proposer.shard]) == server.node
+        ):
             counts = _keys(call, proposer.machine).by_slot()
-            for first, last in server.topology.ranges(proposer.shard):
+            for first, last in server.router.topology.ranges(proposer.shard):
                 found.update({slot: counts[slot] for slot in range(first, last + 1)})
     return dict(sorted(found.items()))

@@ -18,7 +18,7 @@ from respkv.config.redis import HIDDEN
 from respkv.fileio.disk import replace_file
 from respkv.reply import OK, Reply, RespError
 from respkv.server.commands.containers import container, declare_help
-from respkv.server.dispatch.router import Call
+from respkv.server.dispatch.call import Call
 
 log = structlog.get_logger()
 

@@ -11,8 +11,8 @@ from respkv.commands.core.args import integer
 from respkv.commands.core.table import command
 from respkv.reply import OK, PONG, Encoded, Reply, RespError, Simple
 from respkv.resp.encoder import encode
-from respkv.server.dispatch.reach import database_for
-from respkv.server.dispatch.router import Call
+from respkv.server.dispatch.call import Call
+from respkv.server.dispatch.scope import parse_database
 from respkv.server.session.session import Session
 
 
@@ -79,7 +79,7 @@ def hello(call: Call) -> Reply:
         raise call.server.access.no_auth(hello=True)
     messages = b"" if call.in_transaction else call.server.outbox.take(call.connection)  # in the protocol that was
     session.protocol = protocol
-    call.connection.update_reasons()
+    call.connection.update_slow_path()
     return Encoded(messages + encode(_greeting(session), protocol))
 
 
@@ -151,8 +151,8 @@ def is_printable(text: bytes) -> bool:
     syntax="index:integer",
 )
 def select(call: Call) -> Reply:
-    call.session.database = database_for(call.connection, "select", call.args[1])
-    call.connection.update_reasons()
+    call.session.database = parse_database(call.server.config.config, call.session, "select", call.args[1])
+    call.connection.update_slow_path()
     return OK
 
 
@@ -181,7 +181,7 @@ def quit_(call: Call) -> Reply:
 )
 def reset(call: Call) -> Reply:
     messages = call.server.outbox.take(call.connection)
-    call.connection.deauthenticated()
+    call.connection.reset()
     return Encoded(messages + encode(Simple(b"RESET"), 2))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from respkv import errors
 from respkv.commands.core.table import COMMANDS, command
 from respkv.reply import Reply, Simple
-from respkv.server.dispatch.router import Call
+from respkv.server.dispatch.call import Call
 
 
 def container(name: str, *, group: str, group_category: bool = True, since: str, summary: str) -> None:

@@ -36,9 +36,9 @@ from respkv.keyspace.system import check_keys, prefix_of
 from respkv.keyspace.values import STRING
 from respkv.reply import OK, BigNumber, Encoded, Reply, RespError, Simple, Verbatim
 from respkv.resp.encoder import encode
+from respkv.server.clients.batches import InternalBatch
 from respkv.server.commands.containers import help_reply
-from respkv.server.dispatch.router import LATER, Call, Later
-from respkv.server.session.bursts import Awaited
+from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.shard.protocol.runs import sent_by
 from respkv.shard.replica.replica import Replica
 from respkv.shard.state.machine import Machine
@@ -165,14 +165,14 @@ async def _make(call: Call, count: int, prefix: bytes, value_bytes: int) -> Repl
     """Sets `prefix:0` and so on in the client's database, unless there are such keys; `value_bytes` 0: as it comes."""
     at_once = max(1, min(_AT_ONCE, _AT_ONCE_BYTES // max(1, value_bytes)))
     for first in range(0, count, at_once):
-        under_way = Awaited()
+        under_way = InternalBatch()
         for number in range(first, min(first + at_once, count)):
             key, value = b"%b:%d" % (prefix, number), b"value:%d" % number
             if value_bytes:
                 value = value[:value_bytes].ljust(value_bytes, b"\0")
             command = sent_by(call.session.database, b"", [b"SETNX", key, value])
-            call.server.proposer_of_slot[slot_of(key)].write(under_way, number, command)
-        await under_way.over
+            call.server.router.proposer_of(key).write(under_way, number, command)
+        await under_way.completed
         for reply in under_way.replies.values():
             if isinstance(reply, RespError):
                 return reply
@@ -215,7 +215,7 @@ def _start(call: Call, work: Coroutine[Any, Any, Reply], failure: str) -> Later:
         else:
             answer(reply)
 
-    task = asyncio.get_running_loop().create_task(run(call.alone()))
+    task = asyncio.get_running_loop().create_task(run(call.later_exclusive()))
     _tasks.add(task)
     task.add_done_callback(_tasks.discard)
     return LATER
@@ -259,7 +259,7 @@ def _places(call: Call, keys: list[bytes]) -> list[tuple[bytes, Machine]]:
     check_keys(keys)
     found = []
     for key in keys:
-        machine = call.server.proposer_of_slot[slot_of(key)].machine
+        machine = call.server.router.proposer_of(key).machine
         if machine is None:
             raise RespError(f"ERR this node holds no replica of the shard of this key (slot {slot_of(key)})")
         set_clock(machine)

@@ -18,7 +18,7 @@ from respkv.reply_limit import check_size, size_of
 from respkv.resp.encoder import encode
 from respkv.server.auth.renaming import callable_specs, named
 from respkv.server.commands.containers import declare_help
-from respkv.server.dispatch.router import Call
+from respkv.server.dispatch.call import Call
 
 _ORDER = "nondeterministic_output_order"
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from respkv.commands.core.table import command
 from respkv.reply import Reply, Verbatim
-from respkv.server.dispatch.router import Call
+from respkv.server.dispatch.call import Call
 from respkv.server.metrics import info as sections
 from respkv.server.metrics import info_own as sections_own
 

@@ -9,7 +9,7 @@ from respkv.commands.core.args import at_least
 from respkv.commands.core.table import Spec, command, find
 from respkv.reply import OK, Reply, Verbatim
 from respkv.server.commands.containers import at_most, container, declare_help
-from respkv.server.dispatch.router import Call
+from respkv.server.dispatch.call import Call
 from respkv.server.metrics.latency import graph, report
 
 _SHOWN_ENTRIES = 10

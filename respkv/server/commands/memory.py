@@ -7,20 +7,16 @@ library's, which tells no more than the system does.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from respkv.commands.core.table import command
 from respkv.commands.keys import introspect  # noqa: F401 - declares MEMORY itself
 from respkv.keyspace.system import DATABASES_MAX, buckets_of
 from respkv.reply import OK, Reply, Verbatim
 from respkv.server.commands.containers import declare_help
-from respkv.server.dispatch.router import Call
+from respkv.server.dispatch.call import Call, CommandContext
 from respkv.server.host.memory import process_memory
-from respkv.server.session.buffers import buffers
 from respkv.system import platform
-
-if TYPE_CHECKING:
-    from respkv.server.server import Server
 
 _TIPS: Final = "nondeterministic_output request_policy:all_shards response_policy:special"
 _PEAK_RATIO: Final = 1.5
@@ -43,7 +39,7 @@ def memory_stats(call: Call) -> Reply:
     used, keys = memory.used, sum(len(replica.engine) for replica in server.replicas)
     main = sum(replica.engine.index_bytes() for replica in server.replicas)
     expires = sum(replica.engine.expiry_index_bytes for replica in server.replicas)
-    clients = sum(each.total for each in buffers(server, server.clients.values()))
+    clients = sum(each.total for each in server.clients.buffers())
     links = sum(link.waiting_bytes for link in server.peers.links.values())
     overhead = server.startup_bytes + main + expires + clients + links
     dataset = max(0, used - overhead)
@@ -80,7 +76,7 @@ def memory_stats(call: Call) -> Reply:
     }
 
 
-def _databases(server: Server) -> dict[bytes, Reply]:
+def _databases(server: CommandContext) -> dict[bytes, Reply]:
     """What the tables of each database with keys take."""
     found: dict[bytes, Reply] = {}
     for number in range(DATABASES_MAX):
@@ -110,7 +106,7 @@ def _databases(server: Server) -> dict[bytes, Reply]:
     summary="Look for problems with memory",
 )
 def memory_doctor(call: Call) -> Reply:
-    clients, memory = buffers(call.server, call.server.clients.values()), process_memory()
+    clients, memory = call.server.clients.buffers(), process_memory()
     found = []
     if memory.peak > _PEAK_RATIO * memory.used:
         found.append(

@@ -15,8 +15,8 @@ from respkv.commands.core.table import KeySpec, command
 from respkv.reply import Encoded, Push, Reply
 from respkv.resp.encoder import encode
 from respkv.server.commands.containers import at_most, container, declare_help
-from respkv.server.dispatch.router import LATER, Call, Later, check_leader
-from respkv.server.events.channels import CHANNEL, PATTERN, SHARD_CHANNEL, Subscriptions
+from respkv.server.dispatch.call import LATER, Call, Later
+from respkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL, Subscriptions
 
 _PREFIX: Final = {CHANNEL: b"", PATTERN: b"p", SHARD_CHANNEL: b"s"}
 _KINDS: Final = {
@@ -35,7 +35,7 @@ def _confirmation(call: Call, kind: int, verb: bytes, name: bytes | None) -> byt
 
 def _confirmed(call: Call, confirmations: list[bytes]) -> Reply | Later:
     """The reply: behind the messages that wait. With replies off, they come in the same place as a message."""
-    call.connection.update_reasons()
+    call.connection.update_slow_path()
     outbox = call.server.outbox
     said = b"".join(confirmations)
     if not call.in_transaction:
@@ -150,7 +150,7 @@ def _check_slot(call: Call, names: Sequence[bytes]) -> None:
     slots = {slot_of(name) for name in names}
     if len(slots) > 1:
         raise errors.cross_slot()
-    check_leader(call.server, call.session, slots.pop())
+    call.server.router.check_owner(call.session, slots.pop())
 
 
 # --- publishing ---

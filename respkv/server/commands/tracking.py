@@ -8,8 +8,9 @@ from respkv import errors
 from respkv.commands.core.args import integer
 from respkv.commands.core.table import command
 from respkv.reply import OK, OrderedSet, Reply
-from respkv.server.dispatch.router import LATER, Call, Later
+from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.events.tracking import Tracker
+from respkv.server.session.subscriptions import TrackingState
 
 _FLAGS = "loading stale noscript"
 
@@ -31,11 +32,11 @@ def client_tracking(call: Call) -> Reply | Later:
     switch = call.args[2].upper()
     if switch == b"OFF":
         call.server.tracking.turn_off(call.connection)
-        call.connection.update_reasons()
+        call.connection.update_slow_path()
         return OK
     if switch != b"ON":
         raise errors.syntax()
-    known = call.session.tracker
+    known = call.server.tracking.trackers.get(call.session.id)
     _check(tracker, known, prefixes)
     if tracker.bcast and not prefixes:
         prefixes = [b""]
@@ -44,7 +45,7 @@ def client_tracking(call: Call) -> Reply | Later:
         tracker.holds, tracker.caching = known.holds, known.caching
     ready = call.server.feed.begin()
     call.server.tracking.turn_on(tracker, prefixes)  # at once: more commands may be under way
-    call.connection.update_reasons()
+    call.connection.update_slow_path()
     if call.in_transaction:
         call.server.tracking.distrust(call.connection)
     if ready:
@@ -163,7 +164,7 @@ def client_trackinginfo(call: Call) -> Reply:
     return {b"flags": _flags(tracker), b"redirect": tracker.redirect, b"prefixes": list(tracker.prefixes)}
 
 
-def _flags(tracker: Tracker) -> OrderedSet:
+def _flags(tracker: TrackingState) -> OrderedSet:
     """In Redis's order."""
     flags = {
         b"on": True,

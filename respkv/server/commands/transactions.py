@@ -1,28 +1,26 @@
 """MULTI and EXEC, WATCH and UNWATCH, DISCARD.
 
-Commands are queued by `respkv.server.dispatch.queue`; `respkv.server.dispatch.plan` says what of a transaction is
+Commands are queued by `respkv.server.dispatch.general`; `respkv.server.dispatch.plan` says what of a transaction is
 atomic, and `respkv.shard.state.watches` what makes EXEC answer null.
 """
 
 from __future__ import annotations
 
 from collections.abc import Generator, Sequence
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from respkv import errors
 from respkv.commands.core.table import COMMANDS, command
 from respkv.keyspace.system import prefix_of
 from respkv.reply import OK, Reply, RespError
-from respkv.server.dispatch import hooks
-from respkv.server.dispatch.execution import Execution, Steps
+from respkv.server.clients.batches import PipelineBatch
+from respkv.server.dispatch.call import Call, Later
+from respkv.server.dispatch.execution import Execution, MultiStepCall
 from respkv.server.dispatch.plan import Plan
-from respkv.server.dispatch.queue import Queue
-from respkv.server.dispatch.router import Call, Later, check_refusal, has_open_writes, home_of
+from respkv.server.dispatch.shards import check_admission, has_writes_in_flight
+from respkv.server.session.transaction import Transaction
 from respkv.shard.handle import Proposer
 from respkv.shard.protocol.transaction import WATCH_OP, Watched
-
-if TYPE_CHECKING:
-    from respkv.server.session.bursts import Burst
 
 WATCHED_MAX: Final = 16_384
 _FLAGS: Final = "noscript loading stale fast allow_busy"
@@ -34,8 +32,8 @@ _FLAGS: Final = "noscript loading stale fast allow_busy"
 def multi(call: Call) -> Reply:
     if call.session.transaction is not None:
         raise errors.multi_nested()
-    call.session.transaction = Queue()
-    call.connection.update_reasons()
+    call.session.transaction = Transaction()
+    call.connection.update_slow_path()
     return OK
 
 
@@ -71,27 +69,36 @@ def exec_(call: Call) -> Reply | Later:
     if queue is None:
         raise errors.exec_without_multi()
     _end(call)
-    if queue.broken:
+    if queue.aborted:
         raise _broken(call)
-    plan = Plan(call.connection, queue.commands, watched.values())
-    if call.connection.dispatch_reasons:
+    server = call.server
+    plan = Plan(
+        call.connection,
+        queue.requests,
+        watched.values(),
+        router=server.router,
+        access=server.access,
+        config=server.config.config,
+    )
+    if call.connection.slow_path_reasons:
         tracker = call.session.tracker
-        for (spec, args), database in zip(queue.commands, plan.databases, strict=True):
+        for request, database in zip(queue.requests, plan.databases, strict=True):
+            spec, args = request.spec, request.args
             if tracker is not None and spec.name == "client|caching" and tracker.may_cache(args[2].upper()):
                 tracker.caching = True
-            hooks.remember(call.connection, spec, args)
+            server.hooks.track_keys(call.session, request)
             if call.server.monitors:
                 call.server.monitors.show(call.connection.session.address, spec, args, database)
         if tracker is not None:
             tracker.caching = False  # until the commands are run
-    return Execution(call, _burst(call), plan, queue.bytes).start()
+    return Execution(call, _batch(call), plan, queue.bytes, server.proposers, server.timekeeper).start()
 
 
 def _broken(call: Call) -> RespError:
     """Why a transaction is not run of which a command was refused: a script may have been in its way, and still be."""
     try:
         for proposer in call.server.proposers:
-            check_refusal(proposer, COMMANDS[b"EXEC"])
+            check_admission(proposer, COMMANDS[b"EXEC"])
     except RespError as error:
         return errors.exec_abort_because(error)
     return errors.exec_abort()
@@ -99,12 +106,12 @@ def _broken(call: Call) -> RespError:
 
 def _end(call: Call) -> None:
     call.session.end_transaction()
-    call.connection.update_reasons()
+    call.connection.update_slow_path()
 
 
-def _burst(call: Call) -> Burst:
-    """EXEC and WATCH are never run by EXEC: what they belong to is a burst."""
-    return cast("Burst", call.burst)
+def _batch(call: Call) -> PipelineBatch:
+    """EXEC and WATCH are never run by EXEC: what they belong to is a batch."""
+    return cast("PipelineBatch", call.batch)
 
 
 @command(
@@ -129,24 +136,24 @@ def watch(call: Call) -> Reply | Later:
     if len(session.watched) + len(keys) > WATCHED_MAX:
         raise errors.too_many_watched(WATCHED_MAX)
     stored = {shard: [prefix + key for key in named] for shard, named in _by_shard(call, keys).items()}
-    return Watching(call, _burst(call), stored).start()
+    return Watching(call, _batch(call), stored).start()
 
 
 def _by_shard(call: Call, keys: Sequence[bytes]) -> dict[Proposer, list[bytes]]:
     """Raises CROSSSLOT and MOVED, in the cluster view."""
     if call.session.cluster_view and keys:
-        return {home_of(call.connection, keys): list(keys)}
+        return {call.server.router.owning_shard(call.session, keys): list(keys)}
     found: dict[Proposer, list[bytes]] = {}
     for key in keys:
-        found.setdefault(home_of(call.connection, [key]), []).append(key)
+        found.setdefault(call.server.router.owning_shard(call.session, [key]), []).append(key)
     return found
 
 
-class Watching(Steps):
+class Watching(MultiStepCall):
     """One WATCH: asks each shard's leader what its keys, as they are stored, are now."""
 
-    def __init__(self, call: Call, burst: Burst, keys: dict[Proposer, list[bytes]]) -> None:
-        super().__init__(call, burst)
+    def __init__(self, call: Call, batch: PipelineBatch, keys: dict[Proposer, list[bytes]]) -> None:
+        super().__init__(call, batch)
         self._keys = keys
         self._results: list[Any] = [None] * len(keys)
 
@@ -158,7 +165,7 @@ class Watching(Steps):
         self.pending += 1
         for token, (proposer, keys) in enumerate(self._keys.items()):
             operation = [WATCH_OP, *keys]
-            if has_open_writes(call.connection, self._burst, proposer):
+            if has_writes_in_flight(call.connection, self._batch, proposer):
                 proposer.write(self, token, operation)  # behind what this client wrote before
             else:
                 proposer.read(self, token, operation)

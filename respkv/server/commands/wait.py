@@ -17,8 +17,9 @@ from respkv.commands.core.args import at_least, integer, integer_between, intege
 from respkv.commands.core.table import command
 from respkv.raft.group import Clock
 from respkv.reply import Reply
-from respkv.server.dispatch.router import LATER, Call, Later, has_open_writes
-from respkv.server.session.bursts import Awaited
+from respkv.server.clients.batches import InternalBatch
+from respkv.server.dispatch.call import LATER, Call, Later
+from respkv.server.dispatch.shards import has_writes_in_flight
 
 _FOREVER = float("inf")
 
@@ -86,12 +87,12 @@ class _Waiting:
         self._call = call
         self._deadline = deadline
         self._proposers = [each for each in call.server.proposers if each.leads or not call.session.cluster_view]
-        self._before: Awaited | None = None  # stands behind the writes that have no outcome yet
+        self._before: InternalBatch | None = None  # stands behind the writes that have no outcome yet
         self._unblocked: asyncio.Future[bool] = asyncio.get_running_loop().create_future()  # whether as an error
         call.session.blocked.append(self._unblock)
         for proposer in self._proposers:
-            if has_open_writes(call.connection, call.burst, proposer):
-                self._before = self._before or Awaited()
+            if has_writes_in_flight(call.connection, call.batch, proposer):
+                self._before = self._before or InternalBatch()
                 proposer.write(self._before, 0, [b"DBSIZE"])
 
     def _unblock(self, as_error: bool) -> None:
@@ -108,7 +109,7 @@ class _Waiting:
         """How many hold it all on each shard; None if the client is to get an error instead."""
         if self._before is not None:
             left_s = None if self._deadline == _FOREVER else max(0.0, self._deadline - Clock.now())
-            ends: list[asyncio.Future[Any]] = [self._before.over, self._unblocked]
+            ends: list[asyncio.Future[Any]] = [self._before.completed, self._unblocked]
             await asyncio.wait(ends, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
         shards = [proposer.shard for proposer in self._proposers]
         count = await self._call.server.acks.followers(shards, wanted, self._given_up)

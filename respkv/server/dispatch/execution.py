@@ -1,47 +1,46 @@
-"""Commands that ask shards, step by step, before they have their reply: EXEC, and WATCH in its own module."""
+"""Executes commands that need several round trips to shards before they can reply, in particular EXEC."""
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Sequence
 from itertools import chain
 from time import perf_counter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from respkv import errors
 from respkv.cluster.slots import slot_of
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import backlog_full, is_large, overflows, size_of
 from respkv.resp.encoder import encode
-from respkv.server.dispatch.hooks import sent
+from respkv.server.clients.batches import PipelineBatch
+from respkv.server.clients.connection import Connection
+from respkv.server.clients.flow_control import HELD
+from respkv.server.dispatch.call import LATER, Call, Later, internal_error, run_handler
+from respkv.server.dispatch.hooks import for_shard
 from respkv.server.dispatch.plan import Plan
-from respkv.server.dispatch.router import LATER, Call, Later, attempt, failed, has_open_writes
-from respkv.server.metrics.timekeeper import TRANSACTION
-from respkv.server.session.bursts import undelivered_bytes
+from respkv.server.dispatch.shards import has_writes_in_flight
+from respkv.server.metrics.timekeeper import TRANSACTION, Timekeeper
+from respkv.shard.handle import Proposer
 from respkv.shard.pipeline.batcher import Caller, finish
 from respkv.shard.protocol.transaction import exec_args
 
-if TYPE_CHECKING:
-    from respkv.server.clients.connection import Connection
-    from respkv.server.session.bursts import Burst
 
+class MultiStepCall(Caller):
+    """A command that is written as the generator `run`.
 
-class Steps(Caller):
-    """Runs the generator `run`: it registers this part with proposers, yields while something is `pending`, and
-    returns the reply.
-
-    `holding`: the connection's next commands wait for the end, unless that comes at once.
+    The generator submits operations to shards with this object as their caller, yields while any is `pending`, and
+    returns the reply. If `exclusive` is true, the client's subsequent commands wait until then.
     """
 
-    def __init__(self, call: Call, burst: Burst, size: int = 0) -> None:
+    def __init__(self, call: Call, batch: PipelineBatch, size: int = 0) -> None:
         super().__init__(size)
-        self.proposers = burst.proposers
+        self.proposers = batch.proposers
         self.call = call
-        self.holding = True
-        self._burst = burst
-        self._token = call.token
-        self._held = False
-        self._open = True
-        self._run = self.run()
+        self.exclusive = True
+        self._batch = batch
+        self._holds = False
+        self._finished = False
+        self._steps = self.run()
 
     @property
     def client(self) -> Connection:
@@ -50,64 +49,70 @@ class Steps(Caller):
     def run(self) -> Generator[None, None, Reply]:
         raise NotImplementedError
 
-    def wire(self, reply: Reply) -> bytes:
-        """The bytes of the reply."""
-        return encode(reply, self._burst.protocol)
+    def encode_reply(self, reply: Reply) -> bytes:
+        return encode(reply, self._batch.protocol)
 
     def start(self) -> Later:
-        self._burst.pending += 1
+        """Runs the first step. The reply is delivered to the batch, even if it is available immediately."""
+        self._batch.pending += 1
         self.done()
-        if self._open and self.holding:
-            self._held = True
-            self.call.connection.hold()
+        if self.exclusive and not self._finished:
+            self._holds = True
+            self.client.flow.pause(HELD)
         return LATER
 
     def done(self) -> None:
-        """All that was asked for has come: the next step."""
+        """Runs the next step, now that all submitted operations have their results."""
         try:
-            next(self._run)
+            next(self._steps)
         except StopIteration as end:
-            self._end(end.value)
+            self._finish(end.value)
         except RespError as error:
-            self._end(error.with_traceback(None))
-        except Exception as fault:  # noqa: BLE001 - nothing may escape into what a shard applies
-            self._end(failed(self.call.connection, self.call.args, fault))
+            self._finish(error.with_traceback(None))
+        except Exception as fault:  # noqa: BLE001 - no exception may escape into the shard's apply loop
+            self._finish(internal_error(self.client, self.call.args, fault))
 
     def fail(self, ok: bytes, error: RespError) -> None:
-        """No plain put is among what was asked for."""
+        """Does nothing, because no operation gets a provisional reply."""
 
-    def _end(self, reply: Reply) -> None:
-        self._open = False
-        burst = self._burst
-        burst.replies[self._token] = self.wire(reply)
-        if self._held:
-            self.call.connection.release()
-        finish(burst)
+    def _finish(self, reply: Reply) -> None:
+        self._finished = True
+        self._batch.replies[self.call.token] = self.encode_reply(reply)
+        if self._holds:
+            self.client.flow.clear(HELD)
+        finish(self._batch)
 
 
-class Execution(Steps):
-    """One EXEC: asks the shards, runs what is to be run here, puts the replies in order.
+class Execution(MultiStepCall):
+    """One EXEC: submits each shard's part, runs the commands about the server, and puts the replies in order.
 
-    A transaction of reads and nothing else needs no entry in the log.
-
-    Replies of shards come with the token `~shard`, those of commands about the server with their position. `replies`
-    takes, as that of a burst does, what such a command has encoded itself.
+    A transaction that only reads needs no log entry. The token of a shard's result is `~shard`, and the token of a
+    command about the server is its position.
     """
 
-    def __init__(self, call: Call, burst: Burst, plan: Plan, size: int) -> None:
-        super().__init__(call, burst, size)
-        self.holding = bool(plan.here or plan.others)
+    def __init__(
+        self,
+        call: Call,
+        batch: PipelineBatch,
+        plan: Plan,
+        size: int,
+        proposers: Sequence[Proposer],
+        timekeeper: Timekeeper,
+    ) -> None:
+        super().__init__(call, batch, size)
+        self.exclusive = bool(plan.local or plan.others)
         self._plan = plan
-        self._replies: list[Reply] = [None] * len(plan.commands)
+        self._shards = proposers
+        self._timekeeper = timekeeper
+        self._replies: list[Reply] = [None] * len(plan.requests)
         self._reply_bytes = 0
         self._results: dict[int, Any] = {}
         self._protocols: dict[int, int] = {}
-        self.replies: dict[int, bytes] = {}
 
     def put(self, token: int, value: Reply) -> None:
         size = size_of(value)
         is_droppable = token < 0 and is_large(size) and not self._plan.work[~token].is_write
-        if is_droppable and overflows(self._reply_bytes + undelivered_bytes(self.call.connection), size):
+        if is_droppable and overflows(self._reply_bytes + self.client.undelivered_bytes, size):
             value, size = backlog_full(), 0
         self._reply_bytes += size
         if token < 0:
@@ -117,12 +122,12 @@ class Execution(Steps):
 
     def run(self) -> Generator[None, None, Reply]:
         plan = self._plan
-        self._ask(plan.first)
+        self._submit(plan.first)
         if self.pending:
             yield
         for shard in plan.first:
             result = self._results[shard]
-            if isinstance(result, RespError) and errors.is_refusal(result):  # by the leader, on another node
+            if isinstance(result, RespError) and errors.is_refusal(result):  # a remote leader did not admit it
                 return errors.exec_abort_because(result)
             if type(result) is not list:
                 reply: Reply = result
@@ -131,84 +136,98 @@ class Execution(Steps):
                         log_flush(reply)
                 return reply
         if others := plan.others:
-            self._ask(others)
+            self._submit(others)
             if self.pending:
                 yield
         self._collect()
         for position, log_flush in plan.flushes:
             log_flush(self._replies[position])
-        for position in plan.here:
-            if self._run_here(position):
+        for position in plan.local:
+            if self._run_local(position):
                 yield
         tracker = self.call.session.tracker
-        if plan.here and tracker is not None:  # else the client's next commands may be run already
+        if plan.local and tracker is not None:  # otherwise the client's next commands may have run already
             tracker.caching = False
         return self._replies
 
-    def _ask(self, shards: Iterable[int]) -> None:
-        call, burst = self.call, self._burst
-        self.pending += 1  # not done before all are asked
+    def _submit(self, shards: Iterable[int]) -> None:
+        connection, session = self.client, self.call.session
+        self.pending += 1  # prevents completion before every part is submitted
         for shard in shards:
-            part, proposer = self._plan.work[shard], call.server.proposers[shard]
-            args = exec_args(part.watched, part.commands)
-            proposer.command_counts[call.session.cluster_view] += 1
-            if part.watched or part.is_write or has_open_writes(call.connection, burst, proposer):
-                proposer.write(self, ~shard, sent(call.connection, args, 0))
+            work, proposer = self._plan.work[shard], self._shards[shard]
+            args = exec_args(work.watched, work.commands)
+            proposer.command_counts[session.cluster_view] += 1
+            if work.watched or work.is_write or has_writes_in_flight(connection, self._batch, proposer):
+                proposer.write(self, ~shard, for_shard(session, args, 0))
             else:
                 began_at = perf_counter()
                 proposer.read(self, ~shard, args)
-                if shard in self._results or not proposer.leads:  # else the log answers, and it is measured there
-                    call.server.timekeeper.log(call.connection, TRANSACTION, perf_counter() - began_at)
+                if shard in self._results or not proposer.leads:  # otherwise it runs, and is timed, as a log entry
+                    self._timekeeper.log(connection, TRANSACTION, perf_counter() - began_at)
         self.pending -= 1
 
     def _collect(self) -> None:
-        """The replies of commands that shards have run."""
+        """Moves the shards' results to the positions of their commands and updates the command statistics."""
         plan, replies = self._plan, self._replies
-        for position, shard, place in plan.places:
-            replies[position] = self._result(shard, place)
-        for position, parts, places in plan.spread:
-            spec, args = plan.commands[position]
-            assert spec.spread is not None
-            found = [self._result(shard, place) for (shard, _), place in zip(parts, places, strict=True)]
-            replies[position] = spec.spread.merge(args, parts, found, slot_of)
-        for position, error in plan.refused:
+        for position, shard, index in plan.keyed:
+            replies[position] = self._result(shard, index)
+        for position, parts, indexes in plan.fanned_out:
+            request = plan.requests[position]
+            assert request.spec.spread is not None
+            results = [self._result(shard, index) for (shard, _), index in zip(parts, indexes, strict=True)]
+            replies[position] = request.spec.spread.merge(request.args, parts, results, slot_of)
+        for position, error in plan.rejected:
             replies[position] = error
-        timekeeper = self.call.server.timekeeper
-        for position, *_ in chain(plan.places, plan.spread):
-            spec, args = plan.commands[position]
-            timekeeper.stats.by_command[spec].calls += 1
-            reply = replies[position]
+        for position, *_ in chain(plan.keyed, plan.fanned_out):
+            request, reply = plan.requests[position], replies[position]
+            self._timekeeper.stats.by_command[request.spec].calls += 1
             if isinstance(reply, RespError):
-                timekeeper.failed(args, reply)
+                self._timekeeper.failed(request.args, reply)
 
-    def _result(self, shard: int, place: int) -> Reply:
+    def _result(self, shard: int, index: int) -> Reply:
         result: Any = self._results[shard]
         if isinstance(result, RespError):
             return result
-        reply: Reply = result[place]
+        reply: Reply = result[index]
         return reply
 
-    def _run_here(self, position: int) -> bool:
-        """Runs a command about the server; whether its reply is still to come."""
-        spec, args = self._plan.commands[position]
-        connection = self.call.connection
+    def _run_local(self, position: int) -> bool:
+        """Runs a command about the server. Returns whether its reply is still outstanding."""
+        request, connection = self._plan.requests[position], self.client
         if overflows(self._reply_bytes, 0):
             self._replies[position] = backlog_full()
             return False
         self.pending += 1
-        reply = attempt(Call(connection, self, position, args, in_transaction=True), spec)
+        call = Call(request.spec, request.args, self.call.server, connection, self, position, in_transaction=True)
+        reply = self._run_timed(call)
         if not isinstance(reply, Later):
             self.put(position, reply)
         self._protocols[position] = connection.session.protocol
         self.pending -= 1
         return self.pending > 0
 
-    def wire(self, reply: Reply) -> bytes:
-        """Each element in the protocol that was spoken when its command was run: HELLO may be one of them."""
+    def _run_timed(self, call: Call) -> Reply | Later:
+        """Runs a handler, counted and timed separately from EXEC. An error becomes the reply."""
+        timekeeper = self._timekeeper
+        outer, began_at = timekeeper.running, perf_counter()
+        try:
+            reply = run_handler(call)
+        except RespError as error:
+            reply = error.with_traceback(None)
+        except Exception as fault:  # noqa: BLE001 - logged by `internal_error`
+            reply = internal_error(call.connection, call.args, fault)
+        timekeeper.ran(call.connection, call.args, perf_counter() - began_at, later=reply is LATER)
+        if type(reply) is RespError:
+            timekeeper.failed(call.args, reply)
+        timekeeper.running = outer
+        return reply
+
+    def encode_reply(self, reply: Reply) -> bytes:
+        """Encodes each element in the protocol in effect after its command, because the transaction may hold HELLO."""
         if reply is not self._replies or not self._protocols:
-            return super().wire(reply)
-        protocol, parts = self._burst.protocol, [b"*%d\r\n" % len(self._replies)]
+            return super().encode_reply(reply)
+        protocol, parts = self._batch.protocol, [b"*%d\r\n" % len(self._replies)]
         for position, element in enumerate(self._replies):
             protocol = self._protocols.get(position, protocol)
-            parts.append(self.replies[position] if position in self.replies else encode(element, protocol))
+            parts.append(encode(element, protocol))
         return b"".join(parts)

@@ -1,115 +1,118 @@
-"""What commands that need a closer look (`Connection.dispatch_all`) need beside being run.
+"""The extra steps for a command of a client on the slow path.
 
-They may have to wait, be refused to a subscriber, be remembered for a client that caches, be shown to monitors.
+They implement CLIENT PAUSE, CLIENT REPLY, client-side caching, MONITOR and the restrictions on RESP2 subscribers.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from respkv import errors
-from respkv.commands.core.table import Spec, resolve, spec_keys
-from respkv.reply import RespError
-from respkv.server.auth.renaming import original
-from respkv.server.session.session import SILENT
+from respkv.commands.core.table import Spec, spec_keys
+from respkv.server.clients.connection import Connection
+from respkv.server.events.monitor import Monitors
+from respkv.server.events.tracking import Tracking
+from respkv.server.limits.pause import Pause
+from respkv.server.session.request import Request
+from respkv.server.session.session import REPLY_OFF, Session
 from respkv.shard.protocol.runs import AS_OP, sent_by
+from respkv.shard.replica.replica import Replica
 from respkv.shard.state.scripts import runs_scripts
-
-if TYPE_CHECKING:
-    from respkv.server.clients.connection import Connection
-    from respkv.server.server import Server
-    from respkv.server.session.session import Session
 
 _WHILE_SUBSCRIBED: Final = frozenset(
     ("ping", "subscribe", "unsubscribe", "psubscribe", "punsubscribe", "ssubscribe", "sunsubscribe", "quit", "reset")
 )
 
 
-def speaks(session: Session, args: Sequence[bytes]) -> bool:
-    """Whether this is CLIENT REPLY ON or RESET, which are answered when nothing else is.
+class Hooks:
+    """Applies CLIENT PAUSE, key tracking and MONITOR to commands. The `replicas` supply the flags of scripts."""
 
-    As in Redis, RESET is skipped as every command is, and a subscriber that may not send CLIENT REPLY hears nothing, as
-    does who has it queued.
+    def __init__(self, pause: Pause, tracking: Tracking, monitors: Monitors, replicas: Sequence[Replica]) -> None:
+        self._pause = pause
+        self._tracking = tracking
+        self._monitors = monitors
+        self._replicas = replicas
+
+    def hold_if_paused(self, connection: Connection, request: Request) -> bool:
+        """Holds the connection and returns True if CLIENT PAUSE delays the request."""
+        pause, session = self._pause, connection.session
+        if not pause.active or not session.authenticated:
+            return False
+        if not pause.everything:
+            transaction = session.transaction
+            queued = transaction.requests if request.spec.name == "exec" and transaction is not None else ()
+            read_only = [self._declares_no_writes(each.args) for each in (request, *queued) if pause.holds(each.spec)]
+            if None in read_only:
+                pause.look_again(connection)
+            if all(read_only):
+                return False
+        pause.hold(connection)
+        return True
+
+    def _declares_no_writes(self, args: Sequence[bytes]) -> bool | None:
+        """Returns whether the command runs a script with the `no-writes` flag, or None if the script is unknown."""
+        return bool(self._replicas) and self._replicas[0].machine.scripts.says_that_it_reads(args)
+
+    def track_keys(self, session: Session, request: Request) -> None:
+        """Registers the keys of a read for invalidation. Must be called before the read is sent to its shard."""
+        spec, args = request.spec, request.args
+        if session.tracker is None or spec.kind != "data":
+            return
+        if self._script_may_read(args) if spec.group == "scripting" else spec.is_readonly:
+            self._tracking.remember(self._tracking.trackers[session.id], spec_keys(spec, args))
+
+    def _script_may_read(self, args: Sequence[bytes]) -> bool:
+        return not self._replicas or self._replicas[0].machine.scripts.may_read(args)
+
+    def show(self, session: Session, spec: Spec, args: Sequence[bytes]) -> None:
+        """Shows a command that was executed or sent to its shard to the clients that run MONITOR."""
+        if self._monitors:
+            self._monitors.show(session.address, spec, args, session.database)
+
+
+def turns_replies_on(session: Session, request: Request) -> bool:
+    """Returns whether the request is a CLIENT REPLY ON or a RESET that is answered although replies are suppressed.
+
+    As in Redis, CLIENT REPLY SKIP also skips the reply to RESET. CLIENT REPLY ON gets no reply if it is queued in a
+    transaction or is sent by a RESP2 subscriber, which may not run it.
     """
-    words = [word.upper() for word in args[:3]]
-    if len(args) != len(words):
-        return False
-    if words == [b"RESET"]:
-        return session.muted == SILENT
-    if words != [b"CLIENT", b"REPLY", b"ON"] or session.transaction is not None:
+    name = request.spec.name
+    if name == "reset":
+        return session.reply_mode == REPLY_OFF
+    if name != "client|reply" or request.args[2].upper() != b"ON" or session.transaction is not None:
         return False
     return session.subscriptions is None or session.protocol == 3
 
 
-def must_wait(connection: Connection, args: list[bytes]) -> bool:
-    """Whether the command is put off by the pause. One that is wrong is not."""
-    pause, session, renamed = connection.server.pause, connection.session, connection.server.renamed
-    try:
-        spec = resolve(original(renamed, args) if renamed else args)
-    except RespError:
-        return False
-    if not session.authenticated:
-        return False
-    queued = session.transaction.commands if spec.name == "exec" and session.transaction is not None else ()
-    held = [called for each, called in ((spec, args), *queued) if pause.holds(each)]
-    if pause.everything:
-        return True
-    answers = [_says_that_it_reads(connection.server, called) for called in held]
-    if None in answers:
-        pause.look_again(connection)
-    return not all(answers)
-
-
-def _says_that_it_reads(server: Server, args: Sequence[bytes]) -> bool | None:
-    """Whether it runs a script or function with the flag `no-writes`. None: it is not known here yet."""
-    return bool(server.replicas) and server.replicas[0].machine.scripts.says_that_it_reads(args)
-
-
-def check(connection: Connection, spec: Spec) -> None:
-    """Raises what a subscriber is told that wants to do something else."""
-    session = connection.session
+def check_subscriber(session: Session, spec: Spec) -> None:
+    """Raises RespError if the client is a RESP2 subscriber and the command is not allowed in that state."""
     if session.subscriptions is not None and session.protocol == 2 and spec.name not in _WHILE_SUBSCRIBED:
         raise errors.while_subscribed(spec.name)
 
 
-def remember(connection: Connection, spec: Spec, args: Sequence[bytes]) -> None:
-    """A command is about to be sent to its shard: a client that caches is to hear of changes of what it reads."""
-    tracker = connection.session.tracker
-    if tracker is None or spec.kind != "data":
+def consume_caching(session: Session, spec: Spec | None) -> None:
+    """Ends the effect of CLIENT CACHING after a command, whether it was executed or rejected.
+
+    CLIENT subcommands do not end it, and inside a transaction it lasts until EXEC.
+    """
+    if session.tracker is None or session.transaction is not None:
         return
-    if _may_read(connection.server, args) if spec.group == "scripting" else spec.is_readonly:
-        connection.server.tracking.remember(tracker, spec_keys(spec, args))
-
-
-def _may_read(server: Server, args: Sequence[bytes]) -> bool:
-    return not server.replicas or server.replicas[0].machine.scripts.may_read(args)
-
-
-def was_run(connection: Connection, spec: Spec, args: Sequence[bytes]) -> None:
-    """A command was run or sent to its shard."""
-    if connection.server.monitors:
-        connection.server.monitors.show(connection.session.address, spec, args, connection.session.database)
-
-
-def use_up(connection: Connection, args: Sequence[bytes]) -> None:
-    """What CLIENT CACHING said was for this command, run or refused; in a transaction it is for all that follow."""
-    session = connection.session
-    if session.tracker is not None and session.transaction is None and args[0].upper() != b"CLIENT":
+    if spec is None or spec.name.partition("|")[0] != "client":
         session.tracker.caching = False
 
 
-def is_watched(connection: Connection, spec: Spec) -> bool:
-    """Whether the command runs a script of a user who may not do everything: the leader has to look at each call."""
-    return spec.group == "scripting" and not connection.session.user.everything
+def is_restricted_script(session: Session, spec: Spec) -> bool:
+    """Returns whether the command runs a script for a user with ACL rules, whose calls the leader has to check."""
+    return spec.group == "scripting" and not session.user.everything
 
 
-def sent(connection: Connection, args: list[bytes], database: int | None = None) -> list[bytes]:
-    """A command as its shard gets it: with the client's database, or the one that is given; with the client's mark if
-    that does not want to hear of its own writes; if it runs scripts, with the user who may not do everything, and with
-    the cluster view's rules.
+def for_shard(session: Session, args: list[bytes], database: int | None = None) -> list[bytes]:
+    """Wraps a command with the client state that its shard needs.
+
+    That is the database (by default the selected one) and the client's mark if it tracks with NOLOOP. A command that
+    runs scripts also carries a restricted user's name and whether the rules of the cluster view apply.
     """
-    session = connection.session
     tracker, user = session.tracker, session.user
     has_scripts = (session.cluster_view or not user.everything) and runs_scripts(args)
     if has_scripts and not user.everything:

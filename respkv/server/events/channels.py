@@ -7,36 +7,14 @@ protocol. Which node a message comes from is none of this module's business.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Final
 
 from respkv.commands.core.glob import Matcher, matcher
 from respkv.reply import Push
 from respkv.resp.encoder import encode
+from respkv.server.clients.connection import Connection
+from respkv.server.session.subscriptions import CHANNEL, KINDS, PATTERN, SHARD_CHANNEL, Subscriptions
 
-if TYPE_CHECKING:
-    from respkv.server.clients.connection import Connection
-
-CHANNEL: Final = 0
-PATTERN: Final = 1
-SHARD_CHANNEL: Final = 2
-KINDS: Final = (CHANNEL, PATTERN, SHARD_CHANNEL)
-
-_Listeners = dict["Connection", None]  # in the order of their coming
-
-
-class Subscriptions:
-    """One client's: for each kind its names, in the order in which they were subscribed to."""
-
-    def __init__(self) -> None:
-        self.names: tuple[dict[bytes, None], ...] = ({}, {}, {})
-
-    def __bool__(self) -> bool:
-        return any(self.names)
-
-    def count(self, kind: int) -> int:
-        """As confirmations tell it: shard channels are counted apart."""
-        channels, patterns, shard_channels = self.names
-        return len(shard_channels) if kind == SHARD_CHANNEL else len(channels) + len(patterns)
+_Listeners = dict[Connection, None]  # in the order of their coming
 
 
 class Channels:

@@ -10,17 +10,15 @@ the forwarding node but not the client's address, and it knows the user only if 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 
 from respkv import errors
 from respkv.reply import Reply, RespError
-
-if TYPE_CHECKING:
-    from respkv.server.clients.connection import Connection
-    from respkv.server.session.session import Session
-    from respkv.shard.state.executor import ScriptFlush
+from respkv.server.clients.connection import Connection
+from respkv.server.session.session import Session
+from respkv.shard.state.executor import ScriptFlush
 
 log = structlog.get_logger()
 

@@ -1,22 +1,20 @@
 """MONITOR: every command that this node's clients run, told to those who watch, as it begins to run.
 
 Not shown: commands that are refused before they run, and administrative ones, as in Redis. Passwords are replaced by
-`(redacted)`. While somebody monitors, no connection takes the fast way (`Connection.dispatch_all`).
+`(redacted)`. While somebody monitors, no connection takes the fast way (`Connection.set_slow_path`).
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from respkv.commands.core.table import Spec
 from respkv.reply import Simple
 from respkv.resp.encoder import encode
-
-if TYPE_CHECKING:
-    from respkv.server.clients.connection import Connection
-    from respkv.server.events.outbox import Outbox
+from respkv.server.clients.connection import Connection
+from respkv.server.events.outbox import Outbox
 
 REDACTED: Final = b"(redacted)"
 

@@ -11,15 +11,12 @@ and when it has been above the soft limit for too long. Nothing else bounds what
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import TYPE_CHECKING
 
 import structlog
 
 from respkv.config.limits import Limit
 from respkv.raft.group import Clock
-
-if TYPE_CHECKING:
-    from respkv.server.clients.connection import Connection
+from respkv.server.clients.connection import Connection
 
 log = structlog.get_logger()
 

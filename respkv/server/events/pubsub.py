@@ -13,8 +13,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from respkv.server.events.channels import CHANNEL, KINDS, SHARD_CHANNEL, Channels
+from respkv.server.events.channels import Channels
 from respkv.server.events.peer_messages import ASK, PUBLISH, PeerMessages, Told_
+from respkv.server.session.subscriptions import CHANNEL, KINDS, SHARD_CHANNEL
 
 COUNTS: Final = 4  # added to a kind of names: how many listen to each of those named
 _COUNTED: Final = {COUNTS + kind: kind for kind in (CHANNEL, SHARD_CHANNEL)}

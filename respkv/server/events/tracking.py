@@ -17,17 +17,16 @@ tells them from others'. The key stays remembered.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
 
 from respkv.cluster.slots import slot_of
 from respkv.keyspace.system import client_key
 from respkv.reply import Push
 from respkv.resp.encoder import encode
-
-if TYPE_CHECKING:
-    from respkv.server.clients.connection import Connection
-    from respkv.server.events.outbox import Outbox
+from respkv.server.clients.connection import Connection
+from respkv.server.events.outbox import Outbox
+from respkv.server.session.subscriptions import TrackingState
 
 _CHANNEL: Final = b"__redis__:invalidate"
 _EVICTIONS: Final = 100  # of remembered keys at a time
@@ -36,28 +35,19 @@ Keys = list[bytes] | None
 """Keys that are to be forgotten; None: all."""
 
 
-class Tracker:
-    """One client that caches. `redirect`: the client that is told in its place, or 0. `caching`: the next command is an
-    exception (CLIENT CACHING). `holds`: shards of which it may have keys (default mode); `fresh`: whether it may have
-    any since it was told to forget all."""
+class Tracker(TrackingState):
+    """One client that uses client-side caching.
+
+    Attributes:
+        holds: the shards from which the client may have cached keys, in the default mode.
+        fresh: whether the client may have cached anything since its whole cache was last invalidated.
+    """
 
     def __init__(self, connection: Connection, mark: bytes) -> None:
+        super().__init__(mark)
         self.connection = connection
-        self.mark = mark
-        self.redirect = 0
-        self.bcast = self.optin = self.optout = self.noloop = self.caching = self.broken = False
-        self.prefixes: dict[bytes, None] = {}
         self.holds: set[int] = set()
         self.fresh = True
-
-    def may_cache(self, word: bytes) -> bool:
-        """Whether CLIENT CACHING `word` means something to this client."""
-        return (word == b"YES" and self.optin) or (word == b"NO" and self.optout)
-
-    @property
-    def skips(self) -> bool:
-        """Whether the next command's keys are not to be remembered."""
-        return (self.optin and not self.caching) or (self.optout and self.caching)
 
 
 class Tracking:
@@ -71,7 +61,7 @@ class Tracking:
     """
 
     def __init__(
-        self, clients: dict[int, Connection], outbox: Outbox, shard_of_slot: Sequence[int], shards: int, life: str
+        self, clients: Mapping[int, Connection], outbox: Outbox, shard_of_slot: Sequence[int], shards: int, life: str
     ) -> None:
         self.keys_max = 0
         self.trackers: dict[int, Tracker] = {}

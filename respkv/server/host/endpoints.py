@@ -100,7 +100,7 @@ class Endpoints:
         node = self._topology.node(node_id)
         ip, announced_port, hostname = self._announced.get(node_id, ("", 0, ""))
         if not ip:
-            ip = node.host if client.is_unix else _seen_from(node.host, client.reached_at, node.host in self._all_mine)
+            ip = node.host if client.is_unix else _seen_from(node.host, client.local_ip, node.host in self._all_mine)
         plain_port, tls_port = announced_port or node.cluster_port, 0
         if self._tls_shift == 0:  # nothing but TLS
             plain_port, tls_port = 0, plain_port

@@ -2,23 +2,17 @@
 
 The hard limit holds at each write (`Connection`), the limits of subscribers in `respkv.server.events.outbox`. These
 here are looked at twice a second, and only while one is set. What counts for the soft limit are the bytes that wait for
-the client to read; for `maxmemory-clients`, all that is buffered for it (`respkv.server.session.buffers`).
+the client to read; for `maxmemory-clients`, all that is buffered for it (`respkv.server.clients.buffers`).
 """
 
 from __future__ import annotations
-
-from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 import structlog
 
 from respkv.config import Config
 from respkv.config.limits import Limit
 from respkv.raft.group import Clock
-from respkv.server.session.buffers import buffers_of
-
-if TYPE_CHECKING:
-    from respkv.server.clients.connection import Connection
+from respkv.server.clients.registry import ClientRegistry
 
 log = structlog.get_logger()
 
@@ -26,7 +20,7 @@ log = structlog.get_logger()
 class ClientLimits:
     """One node's. `evicted` counts clients that had to go because all together took too much."""
 
-    def __init__(self, clients: Mapping[int, Connection]) -> None:
+    def __init__(self, clients: ClientRegistry) -> None:
         self.evicted = 0
         self._clients = clients
         self._soft = Limit()
@@ -58,7 +52,7 @@ class ClientLimits:
     def _evict(self) -> None:
         """Closes those that take most, until what is left is within the limit."""
         evictable = [connection for connection in self._clients.values() if not connection.session.no_evict]
-        taken = [(buffers_of(connection).total, connection) for connection in evictable]
+        taken = [(self._clients.retained_bytes(connection), connection) for connection in evictable]
         excess = sum(size for size, _ in taken) - self._together_bytes
         if excess <= 0:
             return

@@ -35,8 +35,8 @@ from respkv.keyspace.victims import KEY_BYTES, enough, keys_bytes, victims
 from respkv.net.schema import Shape, require
 from respkv.raft.group import Clock
 from respkv.reply import Reply
+from respkv.server.clients.batches import InternalBatch
 from respkv.server.host.memory import usable_bytes
-from respkv.server.session.bursts import Awaited
 from respkv.shard.handle import Proposer
 from respkv.shard.pipeline.admission import Refusal
 from respkv.shard.protocol.operations import EVICT_OP
@@ -187,8 +187,8 @@ class Evictor:
         keys = enough(db, keys, excess)
         if keys:
             self._evicting.add(shard)
-            removal = Awaited()
-            removal.over.add_done_callback(lambda _: self._evicted(replica, removal.replies[0]))
+            removal = InternalBatch()
+            removal.completed.add_done_callback(lambda _: self._evicted(replica, removal.replies[0]))
             replica.proposer.write(removal, 0, [EVICT_OP, *keys])
         return bool(keys)
 

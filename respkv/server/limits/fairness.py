@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from respkv.server.clients.connection import Connection
+from respkv.server.clients.connection import Connection
+from respkv.server.clients.flow_control import YIELDED
 
 FOREVER: Final = float("inf")
 SHARE_S: Final = 0.002
@@ -50,7 +50,7 @@ class Shares:
                 break
             connection = self._waiting.popleft()
             try:
-                connection.go_on()
+                connection.resume(YIELDED)
             except Exception as error:  # noqa: BLE001 - a fault of ours costs this client its connection, no more
                 fault(connection, error)
 

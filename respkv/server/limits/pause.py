@@ -11,14 +11,13 @@ cluster view for its node alone, as with Redis Cluster.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from respkv.commands.core.table import Spec
 from respkv.raft.group import Clock
+from respkv.server.clients.connection import Connection
+from respkv.server.clients.flow_control import HELD
 from respkv.server.events.peer_messages import PAUSE, PeerMessages, Told_
-
-if TYPE_CHECKING:
-    from respkv.server.clients.connection import Connection
 
 _OBEYED_S: Final = 5.0  # for who pauses a cluster relies on it
 _SPEAKS: Final = frozenset(("publish", "spublish", "pfcount"))  # no writes, but Redis may replicate them
@@ -57,7 +56,7 @@ class Pause:
         for connection in unsure:
             if connection in self.held:
                 del self.held[connection]
-                connection.resume()
+                connection.resume(HELD)
 
     def end(self) -> None:
         """The pause is over: who has waited goes on."""
@@ -67,7 +66,7 @@ class Pause:
         self._changed(False)
         held, self.held = self.held, {}
         for connection in held:
-            connection.resume()
+            connection.resume(HELD)
 
     def holds(self, spec: Spec) -> bool:
         """Whether this command must wait."""
@@ -76,7 +75,7 @@ class Pause:
 
     def hold(self, connection: Connection) -> None:
         self.held[connection] = None
-        connection.hold()
+        connection.flow.pause(HELD)
 
     def look_again(self, connection: Connection) -> None:
         """The script that it runs may have been loaded on another node just now: then this one will soon know it."""

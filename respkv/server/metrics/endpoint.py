@@ -11,14 +11,13 @@ from respkv.admin.dashboard import with_dashboard
 from respkv.server.metrics.gauges import node_metrics
 from respkv.server.metrics.histogram import Histogram
 from respkv.server.metrics.probes import with_probes
+from respkv.server.metrics.sources import MetricSources
 
 if TYPE_CHECKING:
     from wsgiref.types import WSGIApplication
 
-    from respkv.server.server import Server
 
-
-async def serve(server: Server, fsync_seconds: Histogram) -> Callable[[], None]:
+async def serve(server: MetricSources, fsync_seconds: Histogram) -> Callable[[], None]:
     """Starts the HTTP server in a thread and returns the function that stops it. Raises ConfigError."""
     config, loop = server.config.config, asyncio.get_running_loop()
 
@@ -26,7 +25,7 @@ async def serve(server: Server, fsync_seconds: Histogram) -> Callable[[], None]:
         dashboard = with_dashboard(
             metrics,
             Address.local(config.bind_addresses[0], config.port),
-            is_protected=lambda: server.is_protected,
+            is_protected=lambda: server.access.is_protected,
             has_password=lambda: not server.access.without_password,
         )
         return with_probes(dashboard, loop, server.readiness)

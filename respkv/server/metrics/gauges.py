@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from respkv.server.metrics.histogram import Histogram
 from respkv.server.metrics.prometheus import Metrics
+from respkv.server.metrics.sources import MetricSources
 from respkv.shard.replica.replica import Replica
 
-if TYPE_CHECKING:
-    from respkv.server.server import Server
 
-
-def node_metrics(server: Server, fsync_seconds: Histogram) -> Metrics:
+def node_metrics(server: MetricSources, fsync_seconds: Histogram) -> Metrics:
     """The metrics of the node that `server` runs on."""
     metrics, stats = Metrics(), server.stats
     metrics.register("commands_total", "Commands received from clients.", lambda: stats.commands, kind="counter")
@@ -56,5 +53,5 @@ _SHARD: tuple[tuple[str, str, Callable[[Replica], int]], ...] = (
 )
 
 
-def _by_shard(server: Server, read: Callable[[Replica], int]) -> Callable[[], dict[tuple[str, ...], int]]:
+def _by_shard(server: MetricSources, read: Callable[[Replica], int]) -> Callable[[], dict[tuple[str, ...], int]]:
     return lambda: {(str(replica.shard.id),): read(replica) for replica in server.replicas}

@@ -15,24 +15,21 @@ import sysconfig
 import threading
 import time
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from respkv import REDIS_VERSION, __version__
 from respkv.keyspace.system import DATABASES_MAX
-from respkv.server.events.channels import CHANNEL, PATTERN, SHARD_CHANNEL
 from respkv.server.host.memory import process_memory, usable_bytes
-from respkv.server.session.buffers import buffers
+from respkv.server.metrics.sources import MetricSources
+from respkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL
 from respkv.system.platform import thread_usage
-
-if TYPE_CHECKING:
-    from respkv.server.server import Server
 
 Fields = dict[str, Any]
 
 _LRU_CLOCK_MAX: Final = (1 << 24) - 1
 
 
-def server(server: Server, *, cluster_view: bool) -> Fields:
+def server(server: MetricSources, *, cluster_view: bool) -> Fields:
     config, uptime_s = server.config.config, int(time.time() - server.started_at)
     hz = server.config.parameters()["hz"].value
     return {
@@ -72,21 +69,21 @@ def _compiler_version() -> str:
     return found[0] if found else "0.0.0"
 
 
-def clients(server: Server) -> Fields:
-    held = buffers(server, server.clients.values())
+def clients(server: MetricSources) -> Fields:
+    held = server.clients.buffers()
     return {
         "connected_clients": len(held),
         "cluster_connections": len(server.peers.links),
         "maxclients": server.config.config.maxclients,
         "client_recent_max_input_buffer": max((each.query + each.arguments for each in held), default=0),
         "client_recent_max_output_buffer": max((each.replies + each.output for each in held), default=0),
-        "blocked_clients": len(server.blocked) + server.acks.waiting + len(server.pause.held),
+        "blocked_clients": server.clients.blocked_count + server.acks.waiting + len(server.pause.held),
         "tracking_clients": len(server.tracking.trackers),
         "clients_in_timeout_table": 0,
     }
 
 
-def memory(server: Server) -> Fields:
+def memory(server: MetricSources) -> Fields:
     """`used_memory` is what the process has resident but for mapped files, whose pages the system may take back. What
     is compared with `maxmemory` is that without `mem_not_counted_for_evict`: what keys take, and collections in use
     (`respkv.server.limits.eviction`)."""
@@ -95,7 +92,7 @@ def memory(server: Server) -> Fields:
     total, keys_bytes = usable_bytes(), server.evictor.key_bytes()
     collection_bytes = server.evictor.collection_bytes()
     log_bytes = sum(replica.group.log.bytes for replica in server.replicas)
-    clients_bytes = sum(each.total for each in buffers(server, server.clients.values()))
+    clients_bytes = sum(each.total for each in server.clients.buffers())
     links_bytes = sum(link.waiting_bytes for link in server.peers.links.values())
     overhead = min(used, server.startup_bytes + log_bytes + clients_bytes + links_bytes)
     counts = [replica.machine.scripts.counts() for replica in server.replicas]
@@ -170,7 +167,7 @@ def human(count: int) -> str:
     return f"{value / 1024:.2f}P"
 
 
-def persistence(server: Server) -> Fields:
+def persistence(server: MetricSources) -> Fields:
     """The journal in the words of Redis's append-only file; there are no RDB files, and nothing is ever unsaved."""
     journal = server.journal
     return {
@@ -213,7 +210,7 @@ def persistence(server: Server) -> Fields:
     }
 
 
-def stats(server: Server) -> Fields:
+def stats(server: MetricSources) -> Fields:
     counted, (hits, misses) = server.stats, server.lookups
     total, kib_per_s = server.traffic.total(), server.traffic.kib_per_s
     exceeded_s, exceeding_s = server.evictor.exceeded_s
@@ -271,7 +268,7 @@ def stats(server: Server) -> Fields:
     }
 
 
-def _stale_percent(server: Server) -> float:
+def _stale_percent(server: MetricSources) -> float:
     """Of the keys with an expiry, those that have expired and are still to be removed."""
     stale = expiring = 0
     for replica in server.replicas:
@@ -280,7 +277,7 @@ def _stale_percent(server: Server) -> float:
     return 100 * stale / max(1, expiring)
 
 
-def replication(server: Server) -> Fields:
+def replication(server: MetricSources) -> Fields:
     """Replication is Raft's, per shard; to a client of Redis every node is a master that nobody follows."""
     return {
         "role": "master",
@@ -297,7 +294,7 @@ def replication(server: Server) -> Fields:
     }
 
 
-def cpu(server: Server) -> Fields:
+def cpu(server: MetricSources) -> Fields:
     own, children = resource.getrusage(resource.RUSAGE_SELF), resource.getrusage(resource.RUSAGE_CHILDREN)
     fields = {
         "used_cpu_sys": own.ru_stime,
@@ -311,7 +308,7 @@ def cpu(server: Server) -> Fields:
     return {name: f"{seconds:.6f}" for name, seconds in fields.items()}
 
 
-def commandstats(server: Server) -> Fields:
+def commandstats(server: MetricSources) -> Fields:
     """Times: see `respkv.server.metrics.stats`."""
     return {
         f"cmdstat_{spec.name}": (
@@ -323,11 +320,11 @@ def commandstats(server: Server) -> Fields:
     }
 
 
-def errorstats(server: Server) -> Fields:
+def errorstats(server: MetricSources) -> Fields:
     return {f"errorstat_{code}": f"count={count}" for code, count in sorted(server.stats.error_codes.items())}
 
 
-def latencystats(server: Server) -> Fields:
+def latencystats(server: MetricSources) -> Fields:
     if not server.stats.tracking:
         return {}
     wanted = server.config.config.latency_percentiles
@@ -341,7 +338,7 @@ def latencystats(server: Server) -> Fields:
     }
 
 
-def keyspace(server: Server, *, cluster_view: bool) -> Fields:
+def keyspace(server: MetricSources, *, cluster_view: bool) -> Fields:
     led = [replica for replica in server.replicas if replica.proposer.leads]
     replicas = led if cluster_view and led else server.replicas
     for replica in replicas:

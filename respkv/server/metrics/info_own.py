@@ -16,18 +16,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from respkv.config.example import is_example_secret
+from respkv.server.metrics.sources import MetricSources
 from respkv.shard.replica.replica import Replica
-
-if TYPE_CHECKING:
-    from respkv.server.server import Server
 
 Fields = dict[str, Any]
 
 
-def raft(server: Server) -> Fields:
+def raft(server: MetricSources) -> Fields:
     return {
         f"shard{replica.shard.id}": ",".join(f"{name}={value}" for name, value in _replica_fields(replica).items())
         for replica in server.replicas
@@ -61,8 +59,8 @@ def _replica_fields(replica: Replica) -> Fields:
     return fields
 
 
-def respkv(server: Server) -> Fields:
-    topology, config = server.topology, server.config.config
+def respkv(server: MetricSources) -> Fields:
+    topology, config = server.router.topology, server.config.config
     leads = sum(replica.group.leader for replica in server.replicas)
     problem = server.readiness.problem()
     return {

@@ -1,8 +1,8 @@
 """What a node counts of its clients' commands since its start, or since CONFIG RESETSTAT.
 
 The time of a command is that for which it kept the node's loop busy, as in Redis: what it waited for the disk, for
-other nodes, or for its turn, is not in it. Each command that goes through `respkv.server.dispatch.router` is measured.
-What `respkv.server.clients.pipeline` runs itself shares the time that it took together. The time for which a shard's
+other nodes, or for its turn, is not in it. Each command that goes through `respkv.server.dispatch.general` is measured.
+What `respkv.server.dispatch.batched` runs itself shares the time that it took together. The time for which a shard's
 leader runs a write counts if it was slow.
 """
 

@@ -1,6 +1,6 @@
 """Knows how long commands take: hands times to the counters, the slow log and the latency monitor.
 
-What goes through `respkv.server.dispatch.router` is measured command by command. What `respkv.server.clients.pipeline`
+What goes through `respkv.server.dispatch.general` is measured command by command. What `respkv.server.dispatch.batched`
 runs itself costs too little for that: only a read whose value is not at hand is measured. The commands are counted, and
 share the time that they took together, every `SHARE_S`. Who wants to know of commands that take less than
 `EXACT_BELOW_US` gets all of them through dispatch (`exact`).
@@ -15,7 +15,7 @@ only, since arguments may be secrets, and at most once per `TELL_EVERY_S`, with 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import structlog
 
@@ -24,6 +24,7 @@ from respkv.config import Config
 from respkv.keyspace.system import client_key
 from respkv.raft.clock import Clock
 from respkv.reply import RespError
+from respkv.server.clients.connection import Connection
 from respkv.server.metrics.latency import LatencyMonitor
 from respkv.server.metrics.slowlog import Slowlog
 from respkv.server.metrics.stats import Stats
@@ -31,9 +32,6 @@ from respkv.server.session.session import command_name
 from respkv.shard.protocol.operations import EVICT_OP, EXPIRE_OP
 from respkv.shard.protocol.runs import command_of
 from respkv.shard.protocol.transaction import EXEC_OP
-
-if TYPE_CHECKING:
-    from respkv.server.clients.connection import Connection
 
 EXACT_BELOW_US: Final = 1000
 COSTLY_S: Final = 0.00005

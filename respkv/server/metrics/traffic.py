@@ -7,13 +7,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from respkv.cluster.peers import Peers
+from respkv.server.clients.connection import Connection
 from respkv.system import platform
-
-if TYPE_CHECKING:
-    from respkv.server.clients.connection import Connection
 
 _FRESH_S: Final = 1.0
 

@@ -1,1 +1,1 @@
-"""What the server knows of one client: who it is, what it waits for, what it was told."""
+"""Per-client state without I/O: identity, options, subscriptions and the open transaction."""

@@ -1,34 +1,31 @@
-"""Who a connection is: protocol, authentication, name and what CLIENT LIST tells of it. Plain state, no I/O.
+"""The state of one client: protocol, authentication, options and the fields that CLIENT LIST reports.
 
-Times are those of `respkv.raft.group.Clock`, in seconds.
+Times are `Clock.now()` values, in seconds.
 """
 
 from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from respkv.acl.user import User
 from respkv.commands.core.table import COMMANDS
 from respkv.raft.group import Clock
+from respkv.server.session.subscriptions import Subscriptions, TrackingState
+from respkv.server.session.transaction import Transaction
 from respkv.shard.protocol.transaction import Watched
 
-if TYPE_CHECKING:
-    from respkv.server.dispatch.queue import Queue
-    from respkv.server.events.channels import Subscriptions
-    from respkv.server.events.tracking import Tracker
-
-# Whether replies are sent (CLIENT REPLY): all; all but that to the next command; none.
-HEARD: Final = 0
-SKIPS_NEXT: Final = 1
-SILENT: Final = 2
+# The modes of CLIENT REPLY: send every reply, skip the reply to the next command, or send none.
+REPLY_ON: Final = 0
+REPLY_SKIP: Final = 1
+REPLY_OFF: Final = 2
 
 _ids = itertools.count(1)
 
 
 class Session:
-    """One client's state. `cluster_view` tells which of the two doors it came through."""
+    """The state of one client. `cluster_view` is true if it connected to the Redis Cluster listener."""
 
     def __init__(self, *, cluster_view: bool, user: User, authenticated: bool) -> None:
         self.id = next(_ids)
@@ -37,29 +34,31 @@ class Session:
         self.local_address = ""
         self.is_unix = self.is_tls = False
         self.created_at = self.last_at = Clock.now()
-        self.last_words: Sequence[bytes] = ()
+        self.last_args: Sequence[bytes] = ()  # the leading arguments of the last command
         self.lib_name = b""
         self.lib_version = b""
         self.subscriptions: Subscriptions | None = None
-        self.tracker: Tracker | None = None
+        self.tracker: TrackingState | None = None
         self.monitors = False
-        self.blocked: list[Callable[[bool], None]] = []  # ends the first wait, and so on; with whether as an error
+        # One callback per command that CLIENT UNBLOCK can end, oldest first. True ends the command with an error.
+        self.blocked: list[Callable[[bool], None]] = []
         self.reset(user=user, authenticated=authenticated)
 
     @property
-    def reached_at(self) -> str:
-        """The IP address of this machine to which the client has connected; none by the Unix socket."""
+    def local_ip(self) -> str:
+        """The IP address of this machine that the client connected to. It has no meaning for a Unix socket."""
         return self.local_address.rpartition(":")[0].strip("[]")
 
     @property
     def last_command(self) -> str:
-        """The lower-case full name of the last command for people: `get`, `client|list`."""
-        return command_name(self.last_words) if self.last_words else "NULL"
+        """The full lower-case name of the last command, such as `get` or `client|list`."""
+        return command_name(self.last_args) if self.last_args else "NULL"
 
     def reset(self, *, user: User, authenticated: bool) -> None:
-        """As RESET does it: back to what a new connection is.
+        """Restores the state of a new connection, as RESET does.
 
-        `authenticated` says whether commands are run: for who has `logged_in`, and for all while `default` is open.
+        A client may run commands while it is `authenticated`: it has `logged_in`, or the `default` user needs no
+        password.
         """
         self.user = user
         self.logged_in = self.authenticated = authenticated
@@ -68,17 +67,17 @@ class Session:
         self.name = b""
         self.no_evict = self.no_touch = False
         self.readonly = False
-        self.muted = HEARD
+        self.reply_mode = REPLY_ON
         self.end_transaction()
 
     def end_transaction(self) -> None:
-        """Neither in MULTI nor watching anything."""
-        self.transaction: Queue | None = None
+        """Discards the open transaction and the watched keys."""
+        self.transaction: Transaction | None = None
         self.watched: dict[bytes, Watched] = {}
 
 
 def command_name(args: Sequence[bytes]) -> str:
-    """The lower-case full name of a command for people: `get`, `client|list`."""
+    """Returns the full lower-case name of a command for display, such as `get` or `client|list`."""
     spec = COMMANDS.get(args[0]) or COMMANDS.get(args[0].lower())
     if spec is None:
         return "unknown"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,7 +14,7 @@ from respkv.keyspace.events import GENERIC, LIST, Observer
 from respkv.keyspace.system import USERS, SystemRecord, system_key
 from respkv.keyspace.values import InDoubt
 from respkv.reply import OK, RespError
-from respkv.server.dispatch.reach import denial_of_reach
+from respkv.server.dispatch.scope import sort_pattern_error
 from tests.support.one_shard import OneShard
 
 SYNTAX = "ERR syntax error"
@@ -112,8 +111,7 @@ def test_events_are_those_of_redis(shard: OneShard, line: str, events: str) -> N
 )  # fmt: skip
 def test_keys_of_other_shards_are_not_looked_for(line: str, option: str) -> None:
     args = line.encode().split()
-    server: Any = SimpleNamespace(proposers=[None, None])
-    denial = denial_of_reach(server, None, COMMANDS[args[0]], args)
+    denial = sort_pattern_error(None, COMMANDS[args[0]], args, is_sharded=True)
     assert denial == (errors.sort_denied(option, "in Cluster mode") if option else None)
 
 

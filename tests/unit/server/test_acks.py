@@ -11,7 +11,7 @@ import pytest
 from respkv.net.schema import BadMessage
 from respkv.server.host import acks as acks_module
 from respkv.server.host.acks import ACKS_ASK, ACKS_HINT, ACKS_TELL, Acks
-from tests.unit.shard.test_handle_without_replica import Outside
+from tests.unit.shard.test_handle_without_replica import NonReplica
 
 WANTED = 2
 
@@ -24,7 +24,7 @@ class Asking:
         self.hint = hint
         self.silent = silent
         self.asked: list[str] = []
-        self.outside = Outside()
+        self.outside = NonReplica()
         self.acks = Acks("x", [self.outside.proposer], self._send)
 
     def _send(self, peer: str, message: Any) -> bool:
@@ -91,4 +91,4 @@ def test_a_node_that_does_not_lead_answers_with_whom_it_follows() -> None:
 @pytest.mark.parametrize("hint", [["b"], ["b", 1, 2], [1, 2], "b"])
 def test_hints_of_another_shape_break_the_link(hint: Any) -> None:
     with pytest.raises(BadMessage):
-        Acks("x", [Outside().proposer], lambda *_: True).receive("a", [ACKS_HINT, 0, 1, hint])
+        Acks("x", [NonReplica().proposer], lambda *_: True).receive("a", [ACKS_HINT, 0, 1, hint])

@@ -9,9 +9,9 @@ import pytest
 
 from respkv.cluster.topology import Topology
 from respkv.config import load
+from respkv.server.clients.sockets import address_of
 from respkv.server.host.endpoints import ANNOUNCE, Endpoints
 from respkv.server.session.session import Session
-from respkv.server.session.sockets import address_of
 
 TWO = {"cluster-nodes": "n1=10.0.0.1:7000,n2=10.0.0.2:7000", "cluster-secret": "s"}
 TWO_HERE = {"cluster-nodes": "n1=127.0.0.1:7000,n2=127.0.0.1:7001", "cluster-secret": "s"}

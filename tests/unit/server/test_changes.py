@@ -14,10 +14,10 @@ from respkv.net.schema import BadMessage
 from respkv.raft.group import Clock
 from respkv.resp.encoder import encode
 from respkv.server.events.changes import LINGER_S, READY_S, SILENT_S, Feed
-from respkv.server.events.channels import Subscriptions
 from respkv.server.events.peer_messages import CHANGED, PEER_BYTES_MAX, WANTS, PeerMessages
 from respkv.server.events.tracking import Tracker, Tracking
 from respkv.server.session.session import Session
+from respkv.server.session.subscriptions import Subscriptions
 
 SHARDS = 2
 

@@ -1,105 +1,141 @@
-"""Who waits for replies: each client gets its own, at once or behind what it has asked for before."""
+"""Each client gets its own replies, either immediately or after the replies to its earlier commands."""
 
 from __future__ import annotations
 
-from collections import deque
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
 from respkv import errors
-from respkv.commands.core.fanout import Spread
 from respkv.commands.core.table import COMMANDS
 from respkv.reply import LongBulk
+from respkv.resp.limits import Limits
+from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
 from respkv.server.clients.connection import Connection
-from respkv.server.dispatch.execution import Steps
-from respkv.server.dispatch.router import Call, Spanning, has_open_writes
-from respkv.server.session.bursts import Burst, Pushed, Singles
-from respkv.server.session.session import HEARD, SILENT
+from respkv.server.clients.flow_control import BUSY, HELD, READ_AHEAD_COMMANDS, WRITE_BLOCKED, YIELDED
+from respkv.server.clients.reply_writer import ReplyWriter
+from respkv.server.dispatch.call import Call
+from respkv.server.dispatch.execution import MultiStepCall
+from respkv.server.dispatch.fanout import FanOutCall
+from respkv.server.dispatch.shards import has_writes_in_flight
+from respkv.server.session.session import REPLY_OFF
 
 OK = bytes(bytearray(b"+OK\r\n"))
 
 
-def connection_of(**state: Any) -> Any:
-    session = SimpleNamespace(protocol=2, muted=state.pop("muted", HEARD))
-    return SimpleNamespace(session=session, **state)
+@pytest.fixture
+def writer() -> ReplyWriter:
+    return ReplyWriter(SimpleNamespace(writes=0), wake=lambda: None)
 
 
-def test_the_error_of_a_shard_stands_in_the_places_of_its_keys() -> None:
-    other = bytes(bytearray(OK))
-    burst = Burst(connection_of(), 0, [OK, other, b":1\r\n", OK], [])
-    burst.fail(other, errors.timeout())
-    replies = cast("bytes", burst.wire()).split(b"\r\n")
+def connect(writer: ReplyWriter) -> Any:
+    """Returns a connection with a mock transport and a mock executor that executes everything it is given."""
+    executor = Mock(**{"execute_backlog.return_value": [], "is_congested.return_value": False})
+    connection = Connection(
+        executor=executor,
+        writer=writer,
+        registry=Mock(slow_path_reasons=0),
+        access=Mock(open=True),
+        limits=Limits(),
+        cluster_view=False,
+    )
+    connection.transport = connection.flow.transport = Mock()
+    return connection
+
+
+def test_a_shard_error_replaces_only_that_shards_provisional_replies(writer: ReplyWriter) -> None:
+    other, client = bytes(bytearray(OK)), connect(writer)
+    batch = PipelineBatch(client, 0, [OK, other, b":1\r\n", OK], [])
+    batch.fail(other, errors.timeout())
+    replies = cast("bytes", batch.encoded_for(client)).split(b"\r\n")
     assert [reply.split()[0] for reply in replies[:-1]] == [b"+OK", b"-TIMEOUT", b":1", b"+OK"]
 
 
-def test_a_client_that_wants_no_replies_gets_none() -> None:
-    assert Burst(connection_of(muted=SILENT), 0, [OK], []).wire() == b""
+def test_client_reply_off_suppresses_replies(writer: ReplyWriter) -> None:
+    client = connect(writer)
+    client.session.reply_mode = REPLY_OFF
+    assert PipelineBatch(client, 0, [OK], []).encoded_for(client) == b""
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_lone_commands_are_answered_at_once_or_in_their_turn(fails: bool) -> None:
-    finished: list[Any] = []
-    server = SimpleNamespace(posted=[], wake=lambda: None, finished=finished.append)
-    singles = Singles()
-    clients: list[dict[str, Any]] = [
-        {}, {"reading": False}, {"closing": True}, {"half_closed": True}, {"others": 1}, {}
-    ]  # fmt: skip
-    for state in clients:
-        client = {"reading": True, "closing": False, "half_closed": False, "server": server, **state}
-        others = [Pushed()] * client.pop("others", 0)
-        connection = connection_of(waiting=deque(), **client)
-        singles.add(connection, [b"SET", b"a", b"b"])
-        singles.replies.append(OK)
-        connection.waiting += others
+def test_a_cross_client_batch_replies_directly_only_to_idle_clients(writer: ReplyWriter, fails: bool) -> None:
+    batch = CrossClientBatch()
+    for _ in range(6):
+        batch.add(connect(writer), [b"SET", b"a", b"b"])
+        batch.replies.append(OK)
+    first, paused, closing, half_closed, subscriber, last = batch.connections
+    paused.flow.pause(BUSY)
+    closing.closing = half_closed.half_closed = True
+    subscriber.push(b"message")
     if fails:
-        singles.fail(OK, errors.timeout())
-    singles.done()
-    first, *rest, last = singles.connections
-    reply = singles.wire(first)
+        batch.fail(OK, errors.timeout())
+    batch.done()
+    reply = batch.encoded_for(first)
     assert cast("bytes", reply).startswith(b"-TIMEOUT" if fails else b"+OK\r\n")
-    assert server.posted == [(first, reply), (last, reply)]
-    assert not first.waiting
-    assert not last.waiting
-    assert finished == rest
-    assert all(connection.waiting[0] is singles for connection in rest)
+    assert writer.posted == [(first, reply), (last, reply)]
+    assert not first.reply_queue
+    assert not last.reply_queue
+    for connection in (paused, closing, half_closed, subscriber):
+        assert connection.flush_scheduled
+        assert connection.reply_queue[0] is batch
 
 
-def test_a_long_reply_to_a_lone_command_leaves_in_parts() -> None:
-    finished: list[Any] = []
-    server = SimpleNamespace(posted=[], wake=lambda: None, finished=finished.append)
-    client = connection_of(waiting=deque(), reading=True, closing=False, half_closed=False, server=server)
-    singles = Singles()
-    singles.add(client, [b"GETDEL", b"a"])
-    singles.replies.append(b"")
-    singles.put(0, LongBulk(4, [b"lo", b"ng"]))
-    singles.done()
-    assert (finished, server.posted) == ([client], [])
-    assert b"".join(singles.wire(client)) == b"$4\r\nlong\r\n"  # type: ignore[arg-type]
+def test_a_large_reply_to_an_unpipelined_command_is_written_in_chunks(writer: ReplyWriter) -> None:
+    client, batch = connect(writer), CrossClientBatch()
+    batch.add(client, [b"GETDEL", b"a"])
+    batch.replies.append(b"")
+    batch.put(0, LongBulk(4, [b"lo", b"ng"]))
+    batch.done()
+    assert (client.flush_scheduled, writer.posted) == (True, [])
+    assert b"".join(batch.encoded_for(client)) == b"$4\r\nlong\r\n"  # type: ignore[arg-type]
 
 
-def test_replies_in_their_turn_leave_no_bytes_open() -> None:
-    """A lone command was never counted, and has the size of all that came with it."""
-    client: Any = connection_of(open_bytes=10, _running=True, write=lambda _: None, waiting=deque())
-    singles = Singles()
-    singles.add(client, [b"SET", b"a", bytes(1000)])
-    singles.replies.append(OK)
-    client.waiting.append(Burst(client, 10, [OK], []))
-    Connection.flush(client)
-    assert client.open_bytes == 0
+def test_a_flush_brings_the_bytes_in_flight_back_to_zero(writer: ReplyWriter) -> None:
+    """A cross-client batch has the size of all its clients' commands and is never counted."""
+    client, batch = connect(writer), CrossClientBatch()
+    batch.add(client, [b"SET", b"a", bytes(1000)])
+    batch.replies.append(OK)
+    client.reply_queue.add(PipelineBatch(client, 10, [OK], []))
+    client.flush()
+    assert (client.reply_queue.command_bytes, writer.posted) == (0, [(client, OK + OK)])
 
 
-def test_what_a_command_that_waits_brings_into_the_log_later_is_open_for_those_behind_it() -> None:
-    """A read of MGET or EXEC may have to be answered by an entry, which shows only when the command is under way."""
-    connection: Any = SimpleNamespace(waiting=[], session=SimpleNamespace(protocol=2, muted=HEARD))
-    mget = COMMANDS[b"MGET"]
-    for make in (
-        lambda burst: Spanning(Call(connection, burst, 0, []), mget, cast("Spread", None), [(0, []), (1, [])]),
-        lambda burst: type("Waiting", (Steps,), {"run": lambda self: iter(())})(Call(connection, burst, 0, []), burst),
-    ):
-        burst, proposer = Burst(connection, 0, [b""], [[b"MGET"]]), cast("Any", object())
-        part = make(burst)
-        assert not has_open_writes(connection, burst, proposer)
-        part.proposers.append(proposer)
-        assert has_open_writes(connection, burst, proposer)
+def test_later_reads_wait_for_a_log_entry_of_a_fan_out_or_multi_step_command(writer: ReplyWriter) -> None:
+    """A read by MGET or EXEC may turn out to need a log entry only after the command has been submitted."""
+    client, unused = connect(writer), cast("Any", None)
+    idle_steps = type("Idle", (MultiStepCall,), {"run": lambda self: iter(())})
+    for start in (lambda call: FanOutCall(call, unused, [(0, []), (1, [])]), lambda call: idle_steps(call, call.batch)):
+        batch, proposer = PipelineBatch(client, 0, [b""], [[b"MGET"]]), cast("Any", object())
+        caller = start(Call(COMMANDS[b"MGET"], [], unused, client, batch, 0))
+        assert not has_writes_in_flight(client, batch, proposer)
+        caller.proposers.append(proposer)
+        assert has_writes_in_flight(client, batch, proposer)
+
+
+def test_the_backlog_runs_and_reading_resumes_only_after_every_pause_reason_is_cleared(writer: ReplyWriter) -> None:
+    client = connect(writer)
+    for reason in (HELD, YIELDED, WRITE_BLOCKED):
+        client.flow.pause(reason)
+    client.submit([[b"PING"]], 14)
+    for reason in (WRITE_BLOCKED, HELD):
+        client.resume(reason)
+    client.executor.execute_backlog.assert_not_called()
+    client.transport.resume_reading.assert_not_called()
+    client.resume(YIELDED)
+    client.executor.execute_backlog.assert_called_once_with(client, [[b"PING"]])
+    client.transport.pause_reading.assert_called_once()
+    client.transport.resume_reading.assert_called_once()
+    assert client.flow.reasons == 0
+
+
+def test_a_blocked_client_is_read_only_up_to_a_limit(writer: ReplyWriter) -> None:
+    client = connect(writer)
+    client.flow.pause(HELD)
+    client.flow.read_ahead()
+    client.transport.reset_mock()
+    client.submit([[b"PING"]] * READ_AHEAD_COMMANDS, 0)
+    client.transport.pause_reading.assert_not_called()
+    client.submit([[b"PING"]], 0)
+    client.transport.pause_reading.assert_called_once()

@@ -1,4 +1,4 @@
-"""A client's socket: its names as clients see them, TCP's keep-alive, and its end."""
+"""Helpers for client sockets: address formatting, TCP keep-alive and shutdown."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ from typing import Any, Final
 
 from respkv.system import platform
 
-_KEEPIDLE_S_MAX: Final = 32_767  # more is an error of the system's
+_KEEPIDLE_S_MAX: Final = 32_767  # the kernel rejects larger values
 
 
 def address_of(name: Any) -> str:
+    """Formats a socket address as CLIENT LIST shows it."""
     if isinstance(name, tuple):
         host, port = name[:2]
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -20,6 +21,7 @@ def address_of(name: Any) -> str:
 
 
 def keep_alive(sock: Any, seconds: int) -> None:
+    """Enables keep-alive probes on a TCP socket after `seconds` of silence. Zero leaves them off."""
     if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
     if seconds:
@@ -28,6 +30,6 @@ def keep_alive(sock: Any, seconds: int) -> None:
 
 
 def hang_up(sock: Any, how: int = socket.SHUT_RDWR) -> None:
-    """Ends the connection, or one way of it, although somebody else has its socket, too."""
+    """Shuts down one or both directions of a socket that an asyncio transport owns."""
     with contextlib.suppress(OSError), socket.fromfd(sock.fileno(), sock.family, sock.type) as own:
         own.shutdown(how)

@@ -2,26 +2,21 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from respkv.cluster.peers import Peers
 from respkv.reply_limit import size_of
-from respkv.server.session.bursts import undelivered_bytes
+from respkv.server.clients.connection import Connection
 from respkv.shard.pipeline.backlog import Backlog
-
-if TYPE_CHECKING:
-    from respkv.cluster.peers import Peers
-    from respkv.server.clients.connection import Connection
 
 
 class NodeBacklog(Backlog):
-    """The `Backlog` of a running node, shared by all its shards."""
+    """Reports undelivered replies to all shards of a node. A client is a connection or the name of a peer."""
 
     def __init__(self, peers: Peers) -> None:
         self._peers = peers
 
     def undelivered_bytes(self, client: Connection | str) -> int:
         if not isinstance(client, str):
-            return undelivered_bytes(client)
+            return client.undelivered_bytes
         return self._peers.waiting_bytes(client) + sum(map(size_of, self._peers.queued(client)))
 
     def is_congested(self, client: Connection | str) -> bool:

@@ -1,0 +1,68 @@
+"""Back-pressure for one connection: the reasons why it is paused, and the commands that wait meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+# The pause reasons, as bits. A paused connection does not read from its socket.
+HELD: Final = 1 << 0
+"""The next command must wait for a command in flight, or for the end of CLIENT PAUSE."""
+YIELDED: Final = 1 << 1
+"""The client has used up its time slice and continues in a later loop iteration."""
+WRITE_BLOCKED: Final = 1 << 2
+"""The transport's write buffer is above its high-water mark."""
+BUSY: Final = 1 << 3
+"""The client has a backlog or too much in flight. Every pause sets this bit, and it is the last one to be cleared."""
+
+READ_AHEAD_COMMANDS: Final = 512
+
+
+class FlowControl:
+    """Pauses and resumes reading from one client.
+
+    Attributes:
+        reasons: the set of pause reasons; 0 while the connection reads and executes normally.
+        backlog: commands that were parsed but cannot be executed yet.
+    """
+
+    __slots__ = ("_reads_ahead", "backlog", "reasons", "transport")
+
+    def __init__(self) -> None:
+        self.reasons = 0
+        self.backlog: list[list[bytes]] = []
+        self.transport: asyncio.Transport | None = None
+        self._reads_ahead = False
+
+    def pause(self, reason: int) -> None:
+        """Adds a pause reason and stops reading."""
+        if not self.reasons and self.transport is not None:
+            self.transport.pause_reading()
+        self.reasons |= reason | BUSY
+
+    def clear(self, reason: int) -> None:
+        """Removes a pause reason without executing anything.
+
+        The connection stays `BUSY` until `Connection.resume` runs, which happens when its next batch completes.
+        """
+        self.reasons &= ~reason
+        if reason & HELD:
+            self._reads_ahead = False
+
+    def resume_reading(self) -> None:
+        """Ends the pause if `BUSY` is its only remaining reason."""
+        if self.reasons == BUSY and self.transport is not None:
+            self.reasons = 0
+            self.transport.resume_reading()
+
+    def read_ahead(self) -> None:
+        """Reads a bounded number of commands into the backlog while `HELD`, so that a disconnect is noticed."""
+        self._reads_ahead = True
+        if self.transport is not None:
+            self.transport.resume_reading()
+
+    def defer(self, commands: list[list[bytes]]) -> None:
+        """Appends commands that arrived during a pause to the backlog."""
+        self.backlog += commands
+        if self._reads_ahead and len(self.backlog) > READ_AHEAD_COMMANDS and self.transport is not None:
+            self.transport.pause_reading()

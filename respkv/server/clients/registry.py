@@ -1,0 +1,138 @@
+"""The set of a node's open client connections, and the operations that apply to all of them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, ValuesView
+from typing import Protocol
+
+import structlog
+
+from respkv import errors
+from respkv.config.live import Live
+from respkv.raft.group import Clock
+from respkv.reply import RespError
+from respkv.server.clients.buffers import Buffers, measure
+from respkv.server.clients.connection import Connection
+from respkv.server.clients.reply_writer import ReplyWriter
+from respkv.server.clients.sockets import keep_alive
+
+log = structlog.get_logger()
+
+
+class ConnectionCounters(Protocol):
+    connections: int
+    rejected: int
+
+
+class ClientRegistry(Mapping[int, Connection]):
+    """Maps client IDs to open connections. `message_bytes` returns the size of a client's unsent push messages.
+
+    Attributes:
+        slow_path_reasons: the reasons for the general route that apply to every client, including future ones.
+        on_unsubscribe: callbacks that end a client's subscriptions, tracking and monitoring.
+        on_remove: callbacks that release the other resources of a client that has disconnected.
+    """
+
+    def __init__(
+        self, config: Live, stats: ConnectionCounters, writer: ReplyWriter, message_bytes: Callable[[Connection], int]
+    ) -> None:
+        self.slow_path_reasons = 0
+        self.on_unsubscribe: list[Callable[[Connection], None]] = []
+        self.on_remove: list[Callable[[Connection], None]] = []
+        self._connections: dict[int, Connection] = {}
+        self._config = config
+        self._stats = stats
+        self._writer = writer
+        self._message_bytes = message_bytes
+
+    def __getitem__(self, client_id: int) -> Connection:
+        return self._connections[client_id]
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._connections)
+
+    def __len__(self) -> int:
+        return len(self._connections)
+
+    def values(self) -> ValuesView[Connection]:
+        return self._connections.values()
+
+    def admit(self, connection: Connection, *, protected: bool) -> RespError | None:
+        """Registers a new client, or returns the error to reject it with.
+
+        A client is rejected if `maxclients` is reached, or if the node is `protected` and the client is not local.
+        """
+        config = self._config.config
+        is_full = len(self._connections) >= config.maxclients
+        if is_full or (protected and not connection.is_local):
+            self._stats.rejected += 1
+            return errors.max_clients() if is_full else errors.protected_mode()
+        keep_alive(connection.socket, config.tcp_keepalive_s)
+        self._stats.connections += 1
+        self._connections[connection.session.id] = connection
+        return None
+
+    def unsubscribe(self, connection: Connection) -> None:
+        """Stops all messages to a client that has disconnected, was revoked or has sent RESET."""
+        for callback in self.on_unsubscribe:
+            callback(connection)
+
+    def remove(self, connection: Connection) -> None:
+        """Forgets a client that has disconnected."""
+        self._connections.pop(connection.session.id, None)
+        self.unsubscribe(connection)
+        for callback in self.on_remove:
+            callback(connection)
+
+    def set_slow_path(self, reason: int, on: bool) -> None:
+        """Sets or clears a slow-path reason for all clients."""
+        reasons = self.slow_path_reasons | reason if on else self.slow_path_reasons & ~reason
+        if reasons != self.slow_path_reasons:
+            self.slow_path_reasons = reasons
+            for connection in self.values():
+                connection.set_slow_path(reason, on)
+
+    @property
+    def blocked_count(self) -> int:
+        """The number of clients that are waiting for a key."""
+        return sum(connection.blocked is not None for connection in self.values())
+
+    def buffers(self, connections: Iterable[Connection] | None = None) -> list[Buffers]:
+        """Returns the buffer sizes of the given connections in their order, by default of all connections."""
+        posted = self._writer.posted_bytes()
+        return [
+            measure(connection, posted[connection] + self._message_bytes(connection))
+            for connection in (self.values() if connections is None else connections)
+        ]
+
+    def retained_bytes(self, connection: Connection) -> int:
+        """Returns the memory that is buffered for a client, excluding replies that are about to be written."""
+        return measure(connection, self._message_bytes(connection)).total
+
+    def close_idle(self) -> None:
+        """Closes the connections that have been idle for longer than `timeout`."""
+        limit = self._config.config.timeout_s
+        if not limit:
+            return
+        oldest = Clock.now() - limit
+        for connection in list(self.values()):
+            session = connection.session
+            is_waiting = connection.reply_queue or connection.is_held
+            if session.last_at < oldest and not (is_waiting or session.subscriptions is not None or session.monitors):
+                connection.abort()
+
+    def close_surplus(self) -> None:
+        """Closes the longest-idle connections until no more than `maxclients` remain."""
+        staying = [connection for connection in self.values() if not connection.closing]
+        surplus = len(staying) - self._config.config.maxclients
+        if surplus > 0:
+            log.warning("clients_closed", count=surplus, reason="files need their descriptors")
+            for connection in sorted(staying, key=lambda each: each.session.last_at)[:surplus]:
+                connection.abort()
+
+    def close_blocked(self) -> None:
+        """Cancels every blocking command and closes its connection."""
+        for connection in list(self.values()):
+            if connection.blocked is not None:
+                connection.blocked.cancel()
+                connection.close_now()

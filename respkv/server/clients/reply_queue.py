@@ -1,0 +1,107 @@
+"""The replies of one connection that cannot be written yet, in the order of their commands."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+from respkv.shard.pipeline.batcher import Caller
+
+ENTRIES_MAX: Final = 64
+COMMAND_BYTES_MAX: Final = 1 << 20
+
+
+class QueuedReplies(Caller):
+    """An entry of a reply queue. It is complete when its `pending` count is zero."""
+
+    __slots__ = ()
+
+    @property
+    def command_bytes(self) -> int:
+        """The size of the commands, as counted against the connection's in-flight limit."""
+        return 0
+
+    @property
+    def reply_bytes(self) -> int:
+        """The size of the replies or messages that the entry holds for one connection."""
+        return 0
+
+    def encoded_for(self, connection: object) -> bytes | list[bytes]:
+        """Returns the bytes to write to `connection`, as a list of chunks if they contain a large value."""
+        raise NotImplementedError
+
+
+class PushedMessages(QueuedReplies):
+    """Out-of-band messages that wait for the replies before them."""
+
+    __slots__ = ("_bytes", "_messages")
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._messages: list[bytes] = []
+        self._bytes = 0
+
+    def add(self, data: bytes) -> None:
+        self._messages.append(data)
+        self._bytes += len(data)
+
+    @property
+    def reply_bytes(self) -> int:
+        return self._bytes
+
+    def encoded_for(self, connection: object) -> bytes:
+        return b"".join(self._messages)
+
+
+class ReplyQueue(deque[QueuedReplies]):
+    """The batches of one connection whose replies have not been written, oldest first.
+
+    It is a deque so that the per-command emptiness test needs no Python call. `command_bytes` is the total size of the
+    commands in flight.
+    """
+
+    __slots__ = ("command_bytes",)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.command_bytes = 0
+
+    def add(self, batch: QueuedReplies) -> bool:
+        """Appends a batch. Returns whether the queue is now full, in which case the connection must pause."""
+        self.append(batch)
+        self.command_bytes += batch.size
+        return len(self) >= ENTRIES_MAX or self.command_bytes > COMMAND_BYTES_MAX
+
+    def add_message(self, data: bytes) -> None:
+        """Appends an out-of-band message to a queue that is not empty."""
+        last = self[-1]
+        if not isinstance(last, PushedMessages):
+            self.append(last := PushedMessages())
+        last.add(data)
+
+    def pop_complete(self, connection: object) -> bytes | list[bytes] | None:
+        """Removes the complete entries at the head and returns their bytes, or None if there are no such entries."""
+        chunks: list[bytes] = []
+        has_large_value = False
+        while self and self[0].pending == 0:
+            entry = self.popleft()
+            self.command_bytes -= entry.command_bytes
+            data = entry.encoded_for(connection)
+            if isinstance(data, bytes):
+                chunks.append(data)
+            else:
+                chunks += data
+                has_large_value = True
+        if not chunks:
+            return None
+        return chunks if has_large_value else b"".join(chunks)
+
+    @property
+    def reply_bytes(self) -> int:
+        """The size of all replies and messages in the queue."""
+        return sum(entry.reply_bytes for entry in self)
+
+    @property
+    def message_bytes(self) -> int:
+        """The size of the out-of-band messages in the queue."""
+        return sum(entry.reply_bytes for entry in self if isinstance(entry, PushedMessages))

@@ -1,0 +1,108 @@
+"""Writes the replies of all clients together, at the end of a loop iteration.
+
+Consecutive writes are cheaper than scattered ones: a client process that waits for several replies on another core is
+not put to sleep and woken again for each of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterable
+from os import write
+from typing import Final, Protocol
+
+DIRECT_BYTES: Final = 64 << 10  # a larger write may be partial, and its remainder would have to be copied
+
+
+class Recipient(Protocol):
+    """The part of a connection that the writer uses."""
+
+    transport: asyncio.Transport | None
+    direct_fd: int
+    flush_scheduled: bool
+
+    def flush(self) -> None: ...
+
+    def send(self, data: bytes) -> None: ...
+
+
+class WriteCounter(Protocol):
+    writes: int
+
+
+class ReplyWriter:
+    """Collects the replies of one loop iteration and writes them. `wake` schedules an iteration.
+
+    Attributes:
+        posted: the data to write, in order. Whoever appends to it directly must ensure that an iteration follows.
+        output_bytes_max: the hard limit of `client-output-buffer-limit normal`; 0 means no limit.
+    """
+
+    def __init__(self, stats: WriteCounter, wake: Callable[[], None]) -> None:
+        self.posted: list[tuple[Recipient, bytes]] = []
+        self.output_bytes_max = 0
+        self.wake = wake
+        self._stats = stats
+        self._to_flush: list[Recipient] = []
+
+    def post(self, connection: Recipient, data: bytes) -> None:
+        """Schedules `data` to be written in this loop iteration."""
+        if not self.posted:
+            self.wake()
+        self.posted.append((connection, data))
+
+    def posted_bytes(self) -> Counter[Recipient]:
+        """Returns the number of bytes that are posted for each connection."""
+        found: Counter[Recipient] = Counter()
+        for connection, data in self.posted:
+            found[connection] += len(data)
+        return found
+
+    def schedule_flush(self, connection: Recipient) -> None:
+        """Schedules a flush of the connection's reply queue for the end of this loop iteration."""
+        if not connection.flush_scheduled:
+            connection.flush_scheduled = True
+            self._to_flush.append(connection)
+            self.wake()
+
+    def flush_scheduled(self) -> None:
+        """Flushes the reply queues that `schedule_flush` was called for."""
+        connections, self._to_flush = self._to_flush, []
+        for connection in connections:
+            connection.flush()
+
+    def prioritize(self, first: Iterable[Recipient]) -> None:
+        """Merges the posted data into one write per connection and moves the connections in `first` to the front."""
+        parts: dict[Recipient, list[bytes]] = {connection: [] for connection in first}
+        for connection, data in self.posted:
+            parts.setdefault(connection, []).append(data)
+        self.posted = [(connection, b"".join(chunks)) for connection, chunks in parts.items() if chunks]
+
+    def send_posted(self) -> None:
+        """Writes all posted data."""
+        posted, self.posted = self.posted, []
+        self._stats.writes += len(posted)
+        for connection, data in posted:
+            transport, sent = connection.transport, 0
+            if transport is None:
+                continue
+            # Writing to the descriptor is faster than the transport, and keeps the order while its buffer is empty.
+            if (
+                len(data) <= DIRECT_BYTES
+                and connection.direct_fd >= 0
+                and not (transport.get_write_buffer_size() or transport.is_closing())
+            ):
+                try:
+                    sent = write(connection.direct_fd, data)
+                except OSError:  # the transport gets the same error and handles it
+                    sent = 0
+            if sent < len(data):
+                connection.send(data[sent:])
+
+    def send_chunks(self, connection: Recipient, chunks: list[bytes]) -> None:
+        """Writes a large reply immediately, after everything that is posted."""
+        self.send_posted()
+        self._stats.writes += len(chunks)
+        for chunk in chunks:
+            connection.send(chunk)

@@ -1,0 +1,40 @@
+"""The reasons, as bits, for which all commands of a client take the general route instead of the batched one."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from respkv.server.session.session import REPLY_ON, Session
+
+# These reasons apply to every client of the node.
+MONITORED: Final = 1 << 0  # a client runs MONITOR
+PAUSED: Final = 1 << 1  # CLIENT PAUSE is in effect
+MISS_EVENTS: Final = 1 << 2  # keyspace notifications for key misses are wanted
+RENAMED: Final = 1 << 3  # GET or SET is renamed
+TIMED: Final = 1 << 4  # the slow log threshold is so low that each command must be timed
+
+# These reasons follow from one client's session.
+RESTRICTED: Final = 1 << 8  # not authenticated, or limited by ACL rules
+SUBSCRIBED: Final = 1 << 9  # a RESP2 subscriber, which may run only a few commands
+TRACKED: Final = 1 << 10  # CLIENT TRACKING needs the keys that it reads or the origin of its writes
+MUTED: Final = 1 << 11  # CLIENT REPLY OFF or SKIP
+IN_TRANSACTION: Final = 1 << 12
+OTHER_DATABASE: Final = 1 << 13  # it has selected a database other than 0
+SESSION_REASONS: Final = RESTRICTED | SUBSCRIBED | TRACKED | MUTED | IN_TRANSACTION | OTHER_DATABASE
+
+
+def session_reasons(session: Session) -> int:
+    """Returns the slow-path reasons that follow from a session's state."""
+    tracker = session.tracker
+    reasons = IN_TRANSACTION if session.transaction is not None else 0
+    if not (session.authenticated and session.user.everything):
+        reasons |= RESTRICTED
+    if session.subscriptions is not None and session.protocol == 2:
+        reasons |= SUBSCRIBED
+    if tracker is not None and (tracker.noloop or not tracker.bcast):
+        reasons |= TRACKED
+    if session.reply_mode != REPLY_ON:
+        reasons |= MUTED
+    if session.database:
+        reasons |= OTHER_DATABASE
+    return reasons

@@ -1,0 +1,376 @@
+"""The batched route: answers reads immediately and adds writes to their shard's next batch, many commands per call.
+
+The route handles data commands whose keys directly follow the name, and scripts with one key. Its table is derived from
+the command declarations, so a new command needs no code here. It never reports a routing or admission error: it
+declines the command, and the general route then produces the error.
+
+Commands are grouped either from one client's pipeline or across clients that each sent a single command.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from operator import itemgetter
+from typing import Any, Final, Literal, cast
+
+from respkv.cluster.slots import slot_of
+from respkv.commands.core.table import COMMANDS, Spec
+from respkv.keyspace.system import UNRESERVED, bucket_of, prefix_of
+from respkv.keyspace.values import KEY_BYTES_MAX
+from respkv.raft.group import Clock
+from respkv.reply import RespError
+from respkv.resp.encoder import BULK_HEADERS, CRLF, NIL2, NIL3, encode
+from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
+from respkv.server.clients.connection import Connection
+from respkv.server.clients.slow_path import OTHER_DATABASE
+from respkv.server.dispatch.scope import CROSS_DATABASE
+from respkv.server.dispatch.shards import NOT_LOCAL, admits, has_writes_in_flight, read_local
+from respkv.server.limits.fairness import FOREVER
+from respkv.server.metrics.timekeeper import COSTLY_S, Timekeeper
+from respkv.server.routing import SlotRouter
+from respkv.server.session.session import Session
+from respkv.shard.handle import Proposer
+from respkv.shard.protocol.large_values import LONG_BYTES
+from respkv.storage.errors import Damaged
+
+_UNLIMITED: Final = 1 << 62
+_CACHED_HEADERS: Final = len(BULK_HEADERS)
+_GET: Final = COMMANDS[b"GET"]
+_SET: Final = COMMANDS[b"SET"]
+_GET_NAMES: Final = frozenset(name for name, spec in COMMANDS.items() if spec is _GET)
+_NAME: Final = itemgetter(0)
+_KEY: Final = itemgetter(1)
+_SCRIPT_NAMES: Final = (b"EVAL", b"eval", b"EVALSHA", b"evalsha", b"FCALL", b"fcall")
+_SCRIPT_KEY_INDEX: Final = 3
+
+
+@dataclass(frozen=True, slots=True)
+class KeyedCommand:
+    """A command that the batched route can handle, with the positions of its keys.
+
+    Attributes:
+        name: the name in upper case, as shards expect it.
+        args_min, args_max: the valid numbers of arguments, including the name.
+        key_step: the distance between keys, or 0 if the command has one key.
+        key_index: the index of the first key. For a script, the argument before it is the key count and must be 1.
+    """
+
+    spec: Spec
+    name: bytes
+    args_min: int
+    args_max: int
+    key_step: int
+    key_index: int = 1
+
+    def has_one_key(self, count: int) -> bool:
+        """Returns whether `count` arguments are valid and contain exactly one key, directly after the name."""
+        has_more_keys = self.key_step and count > 1 + self.key_step
+        return self.key_index == 1 and self.args_min <= count <= self.args_max and not has_more_keys
+
+
+def keyed_commands(renamed: Container[bytes]) -> dict[bytes, KeyedCommand]:
+    """Returns the batched route's commands by lower- and upper-case name, except for those in `renamed`."""
+    scripts = {
+        name: KeyedCommand(COMMANDS[name], name.upper(), _SCRIPT_KEY_INDEX + 1, _UNLIMITED, 0, _SCRIPT_KEY_INDEX)
+        for name in _SCRIPT_NAMES
+        if name.lower() not in renamed
+    }
+    return scripts | {
+        name: KeyedCommand(
+            spec=spec,
+            name=name.upper(),
+            args_min=abs(spec.arity),
+            args_max=spec.arity if spec.arity > 0 else _UNLIMITED,
+            key_step=0 if spec.last == 1 else spec.step,
+        )
+        for name, spec in COMMANDS.items()
+        if spec.kind == "data" and spec.fn is not None and spec.first == 1 and spec.last in (1, -1)
+        if "movablekeys" not in spec.flags and not spec.subcommands and spec.name not in CROSS_DATABASE
+        if name.lower() not in renamed
+    }
+
+
+class BatchedRoute:
+    """Executes simple key commands in bulk. `commands` maps the names that it handles to their descriptions."""
+
+    def __init__(self, router: SlotRouter, timekeeper: Timekeeper, renamed: Container[bytes]) -> None:
+        self.commands = keyed_commands(renamed)
+        self._router = router
+        self._timekeeper = timekeeper
+        self._stats = timekeeper.stats
+
+    def with_database_prefix(self, connection: Connection, args: list[bytes]) -> list[bytes]:
+        """Returns the command with its keys in stored form, for a client that has selected a database other than 0.
+
+        Returns an empty list if the command needs the general route. That is always so with several shards, or if the
+        client has any other slow-path reason.
+        """
+        command = self.commands.get(args[0])
+        if command is None or connection.slow_path_reasons != OTHER_DATABASE or connection.closing:
+            return []
+        if command.key_index == _SCRIPT_KEY_INDEX or self._router.only_proposer is None:
+            return []
+        step = command.key_step or len(args)
+        if min(args[1::step], default=b"") < UNRESERVED:
+            return []
+        prefix, stored = prefix_of(connection.session.database), args.copy()
+        stored[1::step] = [prefix + key for key in args[1::step]]
+        return stored
+
+    def _target(self, session: Session, command: KeyedCommand, args: list[bytes]) -> Proposer | None:
+        """Returns the shard that takes the command now, or None if the command needs the general route."""
+        count, step, router = len(args), command.key_step, self._router
+        if not command.args_min <= count <= command.args_max:
+            return None
+        key = args[command.key_index]
+        if step and count > 1 + step:
+            if router.only_proposer is None or session.cluster_view:
+                return None
+            keys = args[1::step]
+            key = min(keys)
+            if max(map(len, keys)) > KEY_BYTES_MAX:
+                return None
+        elif command.key_index == _SCRIPT_KEY_INDEX and (args[2] != b"1" or session.cluster_view):
+            return None
+        if len(key) > KEY_BYTES_MAX or (key < UNRESERVED and not session.database):
+            return None
+        proposer = router.only_proposer or router.proposer_of_slot[slot_of(key)]
+        if session.cluster_view and not proposer.leads:
+            return None
+        return None if command.spec.is_write and not admits(proposer, command.spec) else proposer
+
+    # -- reads
+
+    def read(
+        self,
+        connections: Iterable[Connection],
+        commands: Iterable[list[bytes]],
+        now: float,
+        until: float,
+        *,
+        in_order: bool,
+    ) -> list[bytes | None]:
+        """Returns the encoded replies to reads, as of `now`, a time at which all the commands had arrived.
+
+        `connections` gives the client of each command. The reply is None for a command that is not a read or cannot be
+        answered immediately; with `in_order`, the list ends before that command instead. The list also ends once a
+        read finishes at or after `until`.
+
+        A GET of a small string is answered inline from the read cache, because a call would be much of its cost.
+        """
+        only, proposer_of_slot = self._router.only_proposer, self._router.proposer_of_slot
+        hits = misses = 0
+        clock = 0.0  # the time at which the last timed read ended, or 0
+        replies: list[bytes | None] = []
+        for connection, args in zip(connections, commands, strict=False):
+            if clock >= until:
+                break
+            reply = None
+            if args[0] not in _GET_NAMES or len(args) != 2:
+                command = self.commands.get(args[0])
+                if command is not None and command.spec.is_readonly:
+                    reply, clock = self._execute_read(connection, command, args, now, clock)
+            elif (proposer := only or proposer_of_slot[slot_of(args[1])]).lease.lease_until > now:
+                key = args[1]
+                value: Any = proposer.at_hand(key) if key >= UNRESERVED or connection.session.database else False
+                if type(value) is tuple and proposer.machine is not None:
+                    value = proposer.machine.live_value(value, now)
+                if value is None:
+                    value, clock = self._get_uncached(connection, args, proposer, clock or Clock.now())
+                    if value is None:
+                        reply = NIL2 if connection.session.protocol == 2 else NIL3
+                        misses += 1
+                if type(value) is bytes and len(value) < _CACHED_HEADERS:
+                    reply = BULK_HEADERS[len(value)] + value + CRLF
+                    hits += 1
+                if reply is None and proposer.machine is not None and proposer.machine.is_short(key):  # it has a TTL
+                    reply, clock = self._execute_read(connection, self.commands[args[0]], args, now, clock)
+                elif only is None:
+                    proposer.command_counts[connection.session.cluster_view] += 1
+            if reply is None and in_order:
+                break
+            replies.append(reply)
+        if replies and only is not None:
+            only.command_counts[connection.session.cluster_view] += hits + misses
+        stats = self._stats
+        stats.together[_GET] += hits + misses
+        stats.hits += hits
+        stats.misses += misses
+        return replies
+
+    def _get_uncached(
+        self, connection: Connection, args: list[bytes], proposer: Proposer, began_at: float
+    ) -> tuple[bytes | Literal[False] | None, float]:
+        """Reads the value for a GET from storage and returns it with the time at which the read ended.
+
+        The value is None for a missing key, and False for anything but a plain string that can be sent as it is.
+        """
+        try:
+            value = proposer.get_plain(bucket_of(args[1]), args[1])
+        except Damaged:
+            value = False
+        ended_at = Clock.now()
+        if ended_at - began_at >= COSTLY_S:
+            self._timekeeper.took(connection, _GET, args, ended_at - began_at)
+        return value, ended_at
+
+    def _execute_read(
+        self, connection: Connection, command: KeyedCommand, args: list[bytes], now: float, began_at: float
+    ) -> tuple[bytes | None, float]:
+        """Returns the encoded reply to a read and the time at which it ended, or (None, 0) to decline it."""
+        session, spec = connection.session, command.spec
+        proposer = self._target(session, command, args)
+        if proposer is None:
+            return None, 0.0
+        keys = args[1 :: command.key_step] if command.key_step else args[1:2]
+        began_at = began_at or Clock.now()
+        try:
+            reply: Any = read_local(proposer, spec, args, keys, now)
+        except RespError as error:
+            reply = error.with_traceback(None)
+            self._timekeeper.failed(args, reply)
+        except Exception:  # noqa: BLE001 - the general route executes the command again and reports the failure
+            return None, 0.0
+        if reply is NOT_LOCAL:
+            return None, 0.0
+        encoded = encode(reply, session.protocol)  # timed too, so that a large reply ends the client's time slice
+        ended_at = Clock.now()
+        if ended_at - began_at >= COSTLY_S:
+            self._timekeeper.took(connection, spec, args, ended_at - began_at)
+        proposer.command_counts[session.cluster_view] += 1
+        self._stats.together[spec] += 1
+        return encoded, ended_at
+
+    # -- writes
+
+    def submit_next(self, batch: PipelineBatch) -> bool:
+        """Submits the longest possible sequence of a pipeline's next commands to one shard.
+
+        The sequence consists of writes and of reads that must follow a write in flight. If the next command is any
+        other read, only that read is answered. Returns False if the next command needs the general route.
+        """
+        connection = batch.connection
+        session, is_batchable = connection.session, connection.batchable
+        commands: list[list[bytes]] = []
+        target, is_plain = None, True
+        for received in islice(batch.commands, len(batch.replies), None):
+            args = received if is_batchable else self.with_database_prefix(connection, received)
+            command = self.commands.get(args[0]) if args else None
+            proposer = None if command is None else self._target(session, command, args)
+            if command is None or proposer is None:
+                break
+            is_plain_set = command.spec is _SET and len(args) == 3
+            is_large = is_plain_set and len(args[2]) >= LONG_BYTES  # submitted alone, so that it is not copied
+            if target is not None and (proposer is not target or is_large):
+                break
+            target, is_plain = proposer, is_plain_set and is_plain
+            if not (commands or command.spec.is_write or has_writes_in_flight(connection, batch, proposer)):
+                if not proposer.serves_reads:
+                    return False
+                reply = self.read([connection], [args], Clock.now(), FOREVER, in_order=True)
+                batch.replies += cast("list[bytes]", reply)
+                return bool(reply)
+            commands.append(args)
+            if is_large:
+                break
+        if target is not None and commands:
+            indexes = range(len(batch.replies), len(batch.replies) + len(commands))
+            batch.replies += [b""] * len(commands)
+            self._submit(batch, target, indexes, commands, session, is_plain=is_plain)
+        return bool(commands)
+
+    def submit_all(self, batch: PipelineBatch, commands: list[list[bytes]]) -> bool:
+        """Submits a whole pipeline of single-key writes. Returns False, having done nothing, for any other pipeline.
+
+        This applies the checks of `_target` to whole columns of names and keys, which costs much less per command.
+        """
+        session, router = batch.connection.session, self._router
+        specs, is_plain = [], True
+        for name, count in set(zip(map(_NAME, commands), map(len, commands), strict=True)):
+            command = self.commands.get(name)
+            if command is None or not (command.spec.is_write and command.has_one_key(count)):
+                return False
+            specs.append(command.spec)
+            is_plain = is_plain and command.spec is _SET and count == 3
+        keys = list(map(_KEY, commands))
+        if max(map(len, keys)) > KEY_BYTES_MAX or (min(keys) < UNRESERVED and not session.database):
+            return False
+        if batch.size >= LONG_BYTES and not is_plain:
+            return False
+        indexes: dict[Proposer, list[int]] = {}
+        if router.only_proposer is not None:
+            indexes[router.only_proposer] = list(range(len(keys)))
+        else:
+            for index, proposer in enumerate(map(router.proposer_of_slot.__getitem__, map(slot_of, keys))):
+                indexes.setdefault(proposer, []).append(index)
+        for proposer in indexes:
+            for spec in specs:
+                if not admits(proposer, spec) or (session.cluster_view and not proposer.leads):
+                    return False
+        batch.replies += [b""] * len(commands)
+        for proposer, own in indexes.items():
+            chosen = commands if len(indexes) == 1 else [commands[index] for index in own]
+            self._submit(batch, proposer, own, chosen, session, is_plain=is_plain)
+        return True
+
+    def group_write(
+        self, groups: dict[tuple[Proposer, bool], CrossClientBatch], connection: Connection, args: list[bytes]
+    ) -> bool:
+        """Adds an unpipelined write to its group. Returns False if the command needs the general route.
+
+        There are up to two groups per shard: plain SETs, and all other writes.
+        """
+        command = self.commands[args[0]]
+        proposer = self._target(connection.session, command, args) if command.spec.is_write else None
+        if proposer is None:
+            return False
+        group = proposer, command.spec is _SET and len(args) == 3
+        if group not in groups:
+            groups[group] = CrossClientBatch()
+        groups[group].add(connection, args)
+        return True
+
+    def submit_groups(self, groups: dict[tuple[Proposer, bool], CrossClientBatch]) -> None:
+        """Submits the groups that `group_write` has built."""
+        for (proposer, is_plain), batch in groups.items():
+            count = len(batch.commands)
+            batch.replies = [b""] * count
+            session = batch.connections[-1].session  # one client stands for all in the leader placement statistics
+            self._submit(batch, proposer, range(count), batch.commands, session, is_plain=is_plain)
+
+    def _submit(
+        self,
+        batch: PipelineBatch | CrossClientBatch,
+        proposer: Proposer,
+        indexes: Sequence[int],
+        commands: list[list[bytes]],
+        session: Session,
+        *,
+        is_plain: bool,
+    ) -> None:
+        """Adds `commands` to the shard's next batch. Their replies go to `batch.replies` at `indexes`.
+
+        Every write of this route passes through here. `is_plain` says that all commands are SETs without options.
+        """
+        proposer.command_counts[session.cluster_view] += len(commands)
+        names = list(map(_NAME, commands))
+        for name in set(names):
+            command = self.commands[name]
+            self._stats.together[command.spec] += names.count(name)
+            if name != command.name:
+                for args in commands:
+                    args[0] = self.commands[args[0]].name
+        if not is_plain:
+            proposer.write_all(batch, indexes, commands)
+            return
+        batcher = proposer.batcher
+        if batcher.caller is not batch:
+            batcher.join(batch)
+        _, keys, values = zip(*commands, strict=True)
+        batcher.slots += map(bucket_of, keys)
+        batcher.keys += keys
+        batcher.values += values
+        for index in indexes:
+            batch.replies[index] = batcher.ok

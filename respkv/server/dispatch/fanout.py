@@ -1,0 +1,63 @@
+"""Collects the replies of a command that runs on several shards, such as MGET or DBSIZE."""
+
+from __future__ import annotations
+
+from respkv.cluster.slots import slot_of
+from respkv.commands.core.fanout import Part, Spread
+from respkv.reply import Reply, RespError
+from respkv.reply_limit import Meter
+from respkv.server.clients.connection import Connection
+from respkv.server.clients.flow_control import HELD
+from respkv.server.dispatch.call import Call
+from respkv.server.events.flushes import FLUSHES, flush_logger
+from respkv.shard.pipeline.batcher import Caller, finish
+
+
+class FanOutCall(Caller):
+    """Waits for the reply to each part of one command and merges them. A part's token is its index in `parts`."""
+
+    __slots__ = ("_call", "_holds", "_log", "_meter", "_parts", "_spread", "_values")
+
+    def __init__(self, call: Call, spread: Spread, parts: list[Part]) -> None:
+        super().__init__(call.batch.size // max(1, len(parts)))
+        self.proposers = call.batch.proposers
+        self.pending = 1  # released by `all_submitted`
+        call.batch.pending += 1
+        self._call = call
+        self._spread = spread
+        self._parts = parts
+        self._values: list[Reply] = [None] * len(parts)
+        self._holds = False
+        self._meter = Meter()
+        name = call.spec.name
+        self._log = flush_logger(call.session, name, call.session.database) if name in FLUSHES else None
+
+    @property
+    def client(self) -> Connection:
+        return self._call.connection
+
+    def put(self, token: int, value: Reply) -> None:
+        try:
+            self._values[token] = self._meter.add(value)
+        except RespError as oversize:  # only reads have large replies, so no write is misreported
+            self._values = [oversize.with_traceback(None)] * len(self._values)
+
+    def fail(self, ok: bytes, error: RespError) -> None:
+        """Does nothing, because no part gets a provisional reply."""
+
+    def all_submitted(self) -> None:
+        """Records that every part has been submitted. A keyspace scan holds the client until it is answered."""
+        if self._spread.walks and self.pending > 1:
+            self._holds = True
+            self.client.flow.pause(HELD)
+        finish(self)
+
+    def done(self) -> None:
+        if self._holds:
+            self.client.flow.clear(HELD)
+        call = self._call
+        reply = self._spread.merge(call.args, self._parts, self._values, slot_of)
+        if self._log is not None:
+            self._log(reply)
+        call.batch.put(call.token, reply)
+        finish(call.batch)
