@@ -110,7 +110,9 @@ class Proposer:
         self.wake = wake
         self.hooks = hooks = ServerHooks()
         self.refusal: Refusal | None = None  # the strictest of `refusals`
-        self.want: Refusal | None = None  # ignores a busy script, because later scripts in the same run may still write
+        self.resource_refusal: Refusal | None = (
+            None  # ignores a busy script, because later scripts in the same run may still write
+        )
         self.refusals: dict[Resource, Refusal | None] = {"disk": None, "memory": None, "shard": None}
         self.command_counts = [0, 0]  # commands of this node's clients: standalone view, cluster view
 
@@ -185,7 +187,7 @@ class Proposer:
         """Sets the refusal caused by `resource`, or lifts it with None. The strictest of all refusals applies."""
         self.refusals[resource] = refusal
         self.refusal = strictest(self.refusals.values())
-        self.want = strictest((self.refusals["disk"], self.refusals.get("files"), self.refusals["memory"]))
+        self.resource_refusal = strictest((self.refusals["disk"], self.refusals.get("files"), self.refusals["memory"]))
 
     @property
     def leads(self) -> bool:
@@ -268,14 +270,14 @@ class Proposer:
     def link_lost(self, peer: str) -> None:
         self.forwarding.link_lost(peer)
         if self.machine is not None:
-            self.machine.lines.lose(peer)
-        self.blocked.ask_again()
+            self.machine.wait_queues.lose(peer)
+        self.blocked.register_again()
         self.wake()
 
     def installed(self) -> None:
         """Resolves in-flight batches and requeues blocked clients after a snapshot has replaced the state."""
         self.outcomes.installed()
-        self.blocked.ask_again()
+        self.blocked.register_again()
 
     def take_command_counts(self) -> Counter[str]:
         """Returns the number of commands that came through each node since the last call, for leader placement.

@@ -250,7 +250,7 @@ class ReplicasTarget:
         rng, leader = self.rng, self.machines[0]
         match rng.randrange(60):
             case 0 | 1:
-                leader.let_go()
+                leader.reset_leader_state()
                 self.machines.reverse()
                 self.paths.reverse()
             case 2 | 3:

@@ -440,7 +440,7 @@ def reads_before_puts_are_applied(replace: Callable[..., None]) -> None:
             self._group.apply_committed()
 
     replace(Group, "promise", promise)
-    replace(Leading, "apply_answered", apply_answered)
+    replace(Leading, "apply_acknowledged", apply_answered)
 
 
 @mutation("reads in readindex mode ask nobody", **{**_HALF_DEAF, "clients": 6, "think_s": 0.02}, read_mode="readindex")
@@ -497,7 +497,7 @@ def at_hand_for_ever(replace: Callable[..., None]) -> None:
 
 @mutation("a read without an answer stays behind when its client's writes go", **_LEADERS, **_BUSY, burst_max=8)
 def reads_left_behind(replace: Callable[..., None]) -> None:
-    replace(Reads, "join_those_of", lambda self, batch: None)
+    replace(Reads, "join_pending_reads", lambda self, batch: None)
 
 
 @mutation("what a lost leader was sent is proposed again", **_LEADERS, **_BUSY, kinds=("counter", "append"))
@@ -800,7 +800,7 @@ def gives_up_early(replace: Callable[..., None]) -> None:
 
 @mutation("EXEC does not look at the watched keys", **_SMALL, **_BUSY, kinds=("transaction",), keys=2)
 def watched_keys_ignored(replace: Callable[..., None]) -> None:
-    replace(Executor, "_is_as_stamped", lambda self, watched: True)
+    replace(Executor, "_is_unchanged_since_watch", lambda self, watched: True)
 
 
 @mutation("watched keys are judged by what they hold", **_WATCHING)
@@ -808,7 +808,7 @@ def watched_by_value(replace: Callable[..., None]) -> None:
     def is_the_same(self: Executor, watched: Watched) -> bool:
         return not self._db.has_written(watched.key) and self._db.fingerprint(watched.key) == watched.fingerprint
 
-    replace(Executor, "_is_as_stamped", is_the_same)
+    replace(Executor, "_is_unchanged_since_watch", is_the_same)
 
 
 @mutation("the stamp of a watched key may be one that another leader has given", **_WATCHING)
@@ -847,7 +847,7 @@ def served_by_two_leaders(replace: Callable[..., None]) -> None:
 
 @mutation("tickets are lost with their leader", **_WAITING)
 def tickets_not_given_again(replace: Callable[..., None]) -> None:
-    replace(Blocked, "ask_again", lambda self: None)
+    replace(Blocked, "register_again", lambda self: None)
 
 
 _MISTAKES: dict[str, Any] = {

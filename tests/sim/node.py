@@ -411,8 +411,8 @@ class SimNode:
             found += [f"shard {proposer.shard}: {name}" for name, left in open_ones.items() if left]
             if len(proposer.blocked):
                 found.append(f"shard {proposer.shard}: clients that wait for keys")
-            if proposer.machine is not None and proposer.machine.lines.of_key:
-                found.append(f"shard {proposer.shard}: tickets {proposer.machine.lines.of_key}")
+            if proposer.machine is not None and proposer.machine.wait_queues.of_key:
+                found.append(f"shard {proposer.shard}: tickets {proposer.machine.wait_queues.of_key}")
             if proposer.reads.asked:
                 found.append(f"shard {proposer.shard}: forwarded reads")
             if proposer.pending_bytes:

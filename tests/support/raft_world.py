@@ -94,7 +94,7 @@ class Recorder:
         self.db = SimpleNamespace()
         self.suspender = Suspender()
         self.watches = Watches()
-        self.lines = Lines(0)
+        self.wait_queues = Lines(0)
         self.cache = ReadCache(0)
         self.history = history
         self.ops: list[bytes] = []
@@ -105,7 +105,7 @@ class Recorder:
             elif command[0] == LAST:
                 self.ops += columns_of(decode_entry(b"\0" + command[LAST_HEAD_BYTES:]).writes).keys
 
-    def let_go(self) -> None:
+    def reset_leader_state(self) -> None:
         self.watches.clear()
 
     def run(self, now_ms: int, runs: list[Any], body: Any = (), may_stop: Any = None, admit: Any = None) -> Any:
@@ -371,7 +371,7 @@ class WorldNode:
             self.group.pump()
         self.journal.flush()
         if self.proposer is not None:
-            self.proposer.leading.apply_answered()
+            self.proposer.leading.apply_acknowledged()
 
     def _sync_wanted(self, descriptors: tuple[int, ...], sequence: int) -> None:
         life = self.life

@@ -106,8 +106,8 @@ class Applying:
             self._term = term
             self._outcomes.resolve_older(term)
             if self._blocked and self._state.writer is not None:
-                self._blocked.ask_again()
+                self._blocked.register_again()
 
-    def let_go(self) -> None:
+    def abort(self) -> None:
         """Stops applying a chunked entry, because the storage engine is about to be closed."""
         self._long_apply.drop()

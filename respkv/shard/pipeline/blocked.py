@@ -156,7 +156,7 @@ class Blocked:
     def _known(self, blocked: BlockedClient) -> int:
         """Returns the last log index up to which this node knows that the client was not served."""
         machine = self._state.reader
-        if machine is None or not machine.lines.known_from <= blocked.known <= machine.applied:
+        if machine is None or not machine.wait_queues.known_from <= blocked.known <= machine.applied:
             return blocked.known
         return machine.applied
 
@@ -258,7 +258,7 @@ class Blocked:
         if result is None or machine is None:
             return
         for (node, number), reply in result.served:
-            machine.lines.note(machine.applied, (node, number), encode_replies([reply]))
+            machine.wait_queues.note(machine.applied, (node, number), encode_replies([reply]))
             if node == self._node:
                 self.served(number, reply)
             else:
@@ -268,7 +268,7 @@ class Blocked:
         """Records that an entry of another leader has served a blocked client, and answers it if it is on this node."""
         machine = self._state.reader
         assert machine is not None
-        machine.lines.note(machine.applied, (origin.node, -origin.request), origin.replies)
+        machine.wait_queues.note(machine.applied, (origin.node, -origin.request), origin.replies)
         if origin.node == self._node:
             replies = decode_replies(origin.replies, 1)
             if replies is not None:  # a reply too large for the log comes from the leader instead
@@ -280,7 +280,7 @@ class Blocked:
         for command in commands:
             self._restore(command)
 
-    def ask_again(self) -> None:
+    def register_again(self) -> None:
         """Registers all waiting clients again, after a leader change or a broken link."""
         self._changes += 1
         for blocked in [
@@ -292,4 +292,4 @@ class Blocked:
         """Registers all waiting clients again periodically, on a node that has no replica to notice leader changes."""
         if self._clients and now - self._registered_at >= REGISTER_EVERY_S:
             self._registered_at = now
-            self.ask_again()
+            self.register_again()

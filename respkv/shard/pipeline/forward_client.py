@@ -85,7 +85,7 @@ class ForwardClient:
         outcomes.close(self._batcher)
         batch = outcomes.queue[0]
         self._limit_scripts(batch)
-        self._reads.join_those_of(batch)
+        self._reads.join_pending_reads(batch)
         self._request += 1
         fields = self._shard, self._request, term, encode_runs(batch.runs)
         message = ForwardLarge(*fields, Parts(batch.body)) if batch.body else Forward(*fields)

@@ -143,10 +143,10 @@ class Leading:
         self._outcomes.refuse_stale(leads_in)
         if group.leader:
             self._reads.recall()
-        self._machine.let_go()
+        self._machine.reset_leader_state()
 
     def _acknowledge(self) -> bool:
-        """Acknowledges committed entries before they are applied, and leaves applying them to `apply_answered`.
+        """Acknowledges committed entries before they are applied, and leaves applying them to `apply_acknowledged`.
 
         Returns False if they must be applied first, because reads, commands or an observer depend on the new state.
         """
@@ -193,7 +193,7 @@ class Leading:
             return False
         return group.commit == max(group.applied, self._acknowledged)
 
-    def apply_answered(self) -> None:
+    def apply_acknowledged(self) -> None:
         """Applies the acknowledged entries, or on a follower the committed ones.
 
         Call it at the end of the loop iteration, after the replies are sent and before another command is executed.
@@ -265,7 +265,7 @@ class Leading:
 
     def _is_awaited(self, batch: ClientBatch) -> bool:
         """Whether plain SETs overwrite a key that has waiters. XREADGROUP must then learn that its stream is gone."""
-        awaited = self._machine.lines.of_key.keys()
+        awaited = self._machine.wait_queues.of_key.keys()
         return bool(awaited) and not all(awaited.isdisjoint(run.keys) for run in batch.runs)
 
     def _run_and_propose(self, now_ms: int, batches: list[ClientBatch]) -> None:

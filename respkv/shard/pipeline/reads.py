@@ -257,7 +257,7 @@ class Reads:
         _prepend(batch, reads)
         return batch
 
-    def join_those_of(self, batch: ClientBatch) -> None:
+    def join_pending_reads(self, batch: ClientBatch) -> None:
         """Moves the pending reads of the batch's clients into `batch`, ahead of its writes."""
         asked: list[Read | None] = self.asked.reads if self.asked is not None else []
         if not self.waiting and not asked:

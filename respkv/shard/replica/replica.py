@@ -131,7 +131,7 @@ class Replica:
             pace=pace,
         )
         self.cleanup = Cleanup(self.proposer, worker, fatal)
-        self.machine.settings.refusal = lambda: self.proposer.want
+        self.machine.settings.refusal = lambda: self.proposer.resource_refusal
         assert self.proposer.leading is not None
         self.leading = self.proposer.leading
         self.placement = Placement(shard.replicas)
@@ -192,7 +192,7 @@ class Replica:
 
     def apply_answered(self) -> None:
         """Applies what was answered. To be called at the end of the turn."""
-        self._run(self.leading.apply_answered)
+        self._run(self.leading.apply_acknowledged)
 
     def _run(self, step: Callable[[], None]) -> None:
         try:
@@ -304,7 +304,7 @@ class Replica:
 
     def _close_engine(self, *, worthless: bool = False) -> None:
         self.leading.abandon_run()
-        self.proposer.applying.let_go()  # no descriptor may be closed while it is written to
+        self.proposer.applying.abort()  # no descriptor may be closed while it is written to
         with self.upkeep.files:
             if worthless:
                 self.engine.fail()

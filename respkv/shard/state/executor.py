@@ -101,25 +101,25 @@ class Executor:
     """Executes commands and internal operations on one shard's keyspace."""
 
     def __init__(
-        self, db: Db, lines: Lines, watches: Watches, settings: MachineSettings, lookups: LookupCounts
+        self, db: Db, wait_queues: Lines, watches: Watches, settings: MachineSettings, lookups: LookupCounts
     ) -> None:
         self.context = Context(seed=time.monotonic_ns())
         self.scripts = self.context.scripts = Scripts(db, self._run_in_script, settings)
         self.watches = watches
         self._db = db
-        self._lines = lines
+        self._wait_queues = wait_queues
         self._settings = settings
         self._lookups = lookups
         self._counts: LookupCounts | Result = lookups  # during a run, lookups count only once its entry is applied
-        self._is_untouched: Callable[[Watched], bool] = self._is_as_stamped
+        self._is_untouched: Callable[[Watched], bool] = self._is_unchanged_since_watch
         self._admit: Admit | None = None
         self._handlers: dict[bytes, Callable[[list[bytes], Db], Reply]] = {  # one for each row of `OPERATIONS`
             BY_OP: self._run_by,
             AS_OP: self._run_as,
             EXEC_OP: self._exec,
             WATCH_OP: lambda args, _: self.watches.issue(db, args[1:]),
-            BLOCK_OP: lambda args, _: lines.block(args, db, self.run_bounded),
-            WITHDRAW_OP: lambda args, _: lines.withdraw(args),
+            BLOCK_OP: lambda args, _: wait_queues.block(args, db, self.run_bounded),
+            WITHDRAW_OP: lambda args, _: wait_queues.withdraw(args),
             SYSTEM_OP: lambda args, _: self._set_system_record(*args[1:]),
             REFUSED_OP: lambda args, _: RespError(args[1].decode("utf-8", "surrogateescape")),
             EXPIRE_OP: lambda args, _: expire_keys(db, args[1:]),
@@ -151,11 +151,11 @@ class Executor:
         """
         db, observer, result = self._db, self._db.observer, Result()
         db.now_ms = now_ms
-        self._is_untouched = is_untouched or self._is_as_stamped
+        self._is_untouched = is_untouched or self._is_unchanged_since_watch
         self._counts, self._admit = result, admit
         db.begin()
         db.ready.clear()
-        self._lines.roll_back()
+        self._wait_queues.roll_back()
         try:
             self._execute(runs, body, result, may_stop)
             result.changes = db.end()  # may be suspended and abandoned, like a command
@@ -163,7 +163,7 @@ class Executor:
             self.discard_run()
             raise
         finally:  # nothing here may be suspended
-            result.served = self._lines.take_served()
+            result.served = self._wait_queues.take_served()
             if observer is not None:
                 result.observed = observer.take()
             self._counts = self._lookups
@@ -173,9 +173,9 @@ class Executor:
 
     def discard_run(self) -> None:
         """Undoes what the current or last run changed in memory, because it gets no log entry. Never suspends."""
-        self.scripts.let_go()
+        self.scripts.invalidate()
         self._db.forget_run()
-        self._lines.roll_back()
+        self._wait_queues.roll_back()
 
     def _execute(
         self, runs: Iterable[Run], body: Sequence[memoryview], result: Result, may_stop: Callable[[int], bool]
@@ -192,7 +192,7 @@ class Executor:
                 elif self._run_all(run.commands, result, until, may_stop):
                     break
                 if db.ready:
-                    self._lines.serve(db, self.run_bounded)
+                    self._wait_queues.serve(db, self.run_bounded)
         except BaseException as fault:
             failure = _failure(fault, runs, len(result.replies))
             if failure is None:
@@ -224,7 +224,7 @@ class Executor:
             if type(reply) not in SCALARS:
                 reply = bounded(args, reply, self._admit, len(replies))
             if ready:
-                self._lines.serve(db, self.run_bounded)
+                self._wait_queues.serve(db, self.run_bounded)
             replies.append(reply)
             after = time.perf_counter()
             if after - before >= slow_s:
@@ -341,7 +341,7 @@ class Executor:
             return oversize.with_traceback(None)
         return replies
 
-    def _is_as_stamped(self, watched: Watched) -> bool:
+    def _is_unchanged_since_watch(self, watched: Watched) -> bool:
         """Whether a watched key has been neither written nor expired since WATCH."""
         db, key = self._db, watched.key
         is_unwritten = not db.has_written(key) and self.watches.is_current(watched)

@@ -89,7 +89,7 @@ class Libraries:
         self._compiled = {library.code: library for library in libraries.values()}
         self._functions = {name: each for library in libraries.values() for name, each in library.functions.items()}
 
-    def let_go(self) -> None:
+    def invalidate(self) -> None:
         """Invalidates the cache after a discarded run or a leader change, when the records may differ from it."""
         self._by_name = None
 

@@ -60,13 +60,13 @@ class Machine:
         self.is_short = engine.is_short
         self.cache = engine.cache
         self.watches = Watches()
-        self.lines = Lines(engine.applied)
+        self.wait_queues = Lines(engine.applied)
         self._forget_names()
-        self.db.awaited = self.lines.of_key
+        self.db.awaited = self.wait_queues.of_key
         self.time = ShardTime(engine, clock_ms)
         self._clock_ms = clock_ms
         self._read_at = _NEVER  # the `now` for which `db.now_ms` was last set
-        self._executor = executor = Executor(self.db, self.lines, self.watches, self.settings, self.lookups)
+        self._executor = executor = Executor(self.db, self.wait_queues, self.watches, self.settings, self.lookups)
         self._context, self.scripts = executor.context, executor.scripts
         self.run, self.count_lookups = executor.run, executor.count_lookups
         self.discard_run = executor.discard_run
@@ -80,7 +80,7 @@ class Machine:
     def reader(self) -> Machine:
         """Returns a second machine on the same state, which serves reads while a run of this one is suspended."""
         reader = type(self)(self.engine, self._clock_ms, self.settings, self.lookups, self.db.reader())
-        reader.time, reader.lines, reader.orphans = self.time, self.lines, self.orphans
+        reader.time, reader.wait_queues, reader.orphans = self.time, self.wait_queues, self.orphans
         reader.watches = reader._executor.watches = self.watches
         return reader
 
@@ -132,11 +132,11 @@ class Machine:
         self.db.forget_run()
         self.engine.append(index, term, self.engine.clock_ms, Columns([], [], [], b""))
 
-    def let_go(self) -> None:
+    def reset_leader_state(self) -> None:
         """Discards the leader's in-memory state, after this node's role or term has changed."""
         self.watches.clear()
-        self.lines.clear()
-        self.scripts.let_go()
+        self.wait_queues.clear()
+        self.scripts.invalidate()
         self._forget_names()
         self.db.forget_run()
 
@@ -161,14 +161,14 @@ class Machine:
     def _applied(self, term: int, columns: Columns, result: Result | None) -> None:
         self._read_at = _NEVER
         if result is not None:
-            self.lines.applied()
+            self.wait_queues.applied()
             self.lookups.hits += result.hits
             self.lookups.misses += result.misses
         if self.watches.stamps or (result is not None and result.changes.stamps):
             self.watches.applied(columns.keys, None if result is None else result.changes)
         if columns.fields and RECORDS_BUCKET in columns.buckets:
             if result is None:
-                self.scripts.let_go()  # another leader may have changed scripts or libraries
+                self.scripts.invalidate()  # another leader may have changed scripts or libraries
             for bucket, key in zip(columns.buckets, columns.keys, strict=True):
                 if bucket == RECORDS_BUCKET and not key.startswith(RESERVED):
                     self.settings.on_system(name_of(key), self.db.system_record(name_of(key)))

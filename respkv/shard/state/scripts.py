@@ -198,10 +198,10 @@ class Scripts:
             self._db.written.delete(key)
         self._texts, self._bytes, self._engine = {}, 0, None
 
-    def let_go(self) -> None:
+    def invalidate(self) -> None:
         """Invalidates the caches after a discarded run or a leader change, when the records may differ from them."""
         self._texts = None
-        self.libraries.let_go()
+        self.libraries.invalidate()
 
     def _cache(self) -> dict[bytes, CachedScript]:
         if self._texts is None:

@@ -141,9 +141,9 @@ def test_a_transaction_counts_as_one_reply(leader: Leader) -> None:
     assert leader.exec([], *reads[:9]) == [VALUE.encode()] * 9
     assert leader.read(transaction([], *reads).commands[0]) == too_large()
     before = leader.digest()
-    for lines in ([*reads, "DEL string"], ["LPOP list"] * 20, ["DEL string", "LRANGE list 0 -1"]):
+    for wait_queues in ([*reads, "DEL string"], ["LPOP list"] * 20, ["DEL string", "LRANGE list 0 -1"]):
         with pytest.raises(EndedCommand):
-            leader.exec([], *lines)
+            leader.exec([], *wait_queues)
     assert leader.digest() == before
 
 

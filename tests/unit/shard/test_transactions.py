@@ -79,8 +79,8 @@ def test_any_write_to_a_watched_key_aborts_exec(leader: Leader, change: str) -> 
 def test_a_reverted_change_aborts_exec(leader: Leader, changes: list[list[str]]) -> None:
     leader.put(b"k", b"1")
     watched, before = leader.watch(b"k", b"absent"), leader.digest()[:2]
-    for lines in changes:
-        leader(*lines)
+    for wait_queues in changes:
+        leader(*wait_queues)
     assert leader.digest()[:2] == before
     assert leader.exec(watched, "SET done 1") is NULL_ARRAY
 
@@ -156,10 +156,10 @@ def test_only_the_first_of_two_transactions_in_an_entry_may_write_a_key_that_bot
     assert leader.apply(first, second) == [[1], NULL_ARRAY]
 
 
-def watch_after(leader: Leader, *lines: str, then: tuple[str, ...] = ()) -> list[Watched]:
+def watch_after(leader: Leader, *wait_queues: str, then: tuple[str, ...] = ()) -> list[Watched]:
     """Returns the result of WATCH k in one entry, after writes of its own client and before the writes in `then`."""
-    replies = leader.apply(ops(*lines), Ops([[WATCH_OP, b"k"]]), ops(*then))
-    return watched((b"k",), replies[len(lines)])
+    replies = leader.apply(ops(*wait_queues), Ops([[WATCH_OP, b"k"]]), ops(*then))
+    return watched((b"k",), replies[len(wait_queues)])
 
 
 def test_watch_after_a_write_in_the_same_entry_sees_that_write(leader: Leader) -> None:

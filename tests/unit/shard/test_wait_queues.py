@@ -37,7 +37,7 @@ def run(leader: Leader, *commands: list[bytes]) -> list[Any]:
     result = leader.run(Ops(list(commands)))
     replies = leader.commit(result)
     for name, reply in result.served:
-        leader.machine.lines.note(leader.machine.applied, name, encode_replies([reply]))
+        leader.machine.wait_queues.note(leader.machine.applied, name, encode_replies([reply]))
     return replies
 
 
