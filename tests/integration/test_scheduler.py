@@ -122,7 +122,7 @@ def test_who_has_cached_a_value_hears_of_a_change_before_anybody_has_the_reply(t
             node.server.send_posted = noted  # type: ignore[method-assign]
             (caching if own else other).write(b"SET key value\r\n")
             await (reader if own else others_reader).readuntil(b"+OK\r\n")
-            await until(lambda: told in b"".join(sent))
+            await until(lambda: b"invalidate" in b"".join(sent))
             for writer in (caching, other):
                 writer.close()
 

@@ -42,13 +42,15 @@ def alone(directory: Path, **flags: str) -> Config:
 
 @asynccontextmanager
 async def serving(*configs: Config) -> AsyncIterator[list[NodeCore]]:
-    """Nodes that were started, once each shard has a leader and nothing is written any more; they stop at the end."""
+    """Starts nodes, and yields them once every replica has applied its leader's first entry. Stops them afterwards."""
     thresholds = gc.get_threshold()
     nodes = [Node(config) for config in configs]
     await asyncio.gather(*(node.start() for node in nodes))
     try:
         shards = nodes[0].topology.shards
         await until(lambda: all(any(node.core.proposers[shard.id].leads for node in nodes) for shard in shards), 20)
+        groups = [replica.group for node in nodes for replica in node.core.replicas.values()]
+        await until(lambda: all(group.applied == group.log.last_index > 1 for group in groups), 20)
         if nodes[0].config.appendfsync == "always":
             await until(lambda: all(node.core.journal.synced == node.core.journal.sequence for node in nodes), 20)
         yield [node.core for node in nodes]
