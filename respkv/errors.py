@@ -1,11 +1,11 @@
-"""Every error text a client can see, in one place, in Redis 7.0's words where Redis has the case.
+"""The error replies that clients can receive. Where Redis 7.0 has the same error, the text is identical.
 
-Each function makes a new `RespError` (a shared instance would collect the traceback of everyone who raised it): raise
-it inside a command, or return it as a reply. Text that came from a client is cut as Redis cuts it (128 bytes, at a NUL)
-and freed of line breaks, so that it cannot end the reply early.
+Each function creates a new `RespError`, because a shared instance would accumulate tracebacks. A command may raise it
+or return it. Client-supplied text is truncated as in Redis (at 128 bytes or a NUL), and its line breaks are replaced so
+that it cannot terminate the reply early.
 
-What goes wrong with a command in a cluster is told by the first word: `CLUSTERDOWN` and `MISCONF` mean that
-the command was *not applied* and may be sent again; `TIMEOUT` means that it *may have been applied*.
+In a cluster, the error code states the outcome: `CLUSTERDOWN` and `MISCONF` mean that the command was *not applied* and
+can be retried; `TIMEOUT` means that it *may have been applied*.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ _QUOTED_BYTES_MAX = 128
 
 
 def quoted(text: bytes, bytes_max: int = _QUOTED_BYTES_MAX) -> str:
-    """A client's bytes as they may appear inside an error line: cut, on one line.
+    """Formats client-supplied bytes for an error message: truncated, and on one line.
 
-    Bytes that are not UTF-8 stay as surrogate escapes, which the encoder turns back.
+    Invalid UTF-8 is kept as surrogate escapes, which the encoder converts back to the original bytes.
     """
     cut = text.split(b"\0", 1)[0][:bytes_max]
     return cut.decode("utf-8", "surrogateescape").replace("\r", " ").replace("\n", " ")
@@ -30,7 +30,7 @@ def quoted(text: bytes, bytes_max: int = _QUOTED_BYTES_MAX) -> str:
 
 
 def unknown_command(args: Sequence[bytes]) -> RespError:
-    """`args` is the whole command, name first."""
+    """The error for an unknown command. `args` is the whole command, including its name."""
     shown, shown_bytes = "", 0
     for arg in args[1:]:
         if shown_bytes >= _QUOTED_BYTES_MAX:
@@ -46,7 +46,7 @@ def unknown_subcommand(command: bytes, subcommand: bytes) -> RespError:
 
 
 def bad_subcommand_syntax(command: bytes, subcommand: bytes) -> RespError:
-    """A known container whose subcommand did not understand its arguments."""
+    """The error for invalid arguments to a subcommand of a known command."""
     return RespError(
         f"ERR unknown subcommand or wrong number of arguments for '{quoted(subcommand)}'. "
         f"Try {quoted(command).upper()} HELP."
@@ -54,12 +54,12 @@ def bad_subcommand_syntax(command: bytes, subcommand: bytes) -> RespError:
 
 
 def arity(name: str) -> RespError:
-    """`name` is the lower-case full name, `"client|list"` for a subcommand."""
+    """The error for a wrong number of arguments. `name` is the full lower-case name, such as `"client|list"`."""
     return RespError(f"ERR wrong number of arguments for '{name}' command")
 
 
 def generic(text: str) -> RespError:
-    """A plain `ERR`, for a text that only one command has."""
+    """An `ERR` reply for a message that only one command uses."""
     return RespError("ERR " + text.replace("\r", " ").replace("\n", " "))
 
 
@@ -198,7 +198,7 @@ def no_permission_channel() -> RespError:
 
 
 def no_permission_any_more(reason: str) -> RespError:
-    """EXEC's reply for a command that might be run when it was queued."""
+    """EXEC's reply for a command that the user was allowed to run when it was queued, but is not allowed to now."""
     return RespError(
         "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. "
         f"This command is no longer allowed for the following reason: {reason}"
@@ -210,8 +210,8 @@ def acl_modifier(rule: bytes, reason: str) -> RespError:
 
 
 def users_unknown() -> RespError:
-    """A node that has no memory of its own must hear of the cluster's users before it can let anybody in."""
-    return RespError("LOADING the users of the cluster are not known here yet; the command was not applied")
+    """The error of a node without stored users, which cannot authenticate clients until it has the cluster's users."""
+    return RespError("LOADING this node has not loaded the cluster's users yet; the command was not applied")
 
 
 def protected_mode() -> RespError:
@@ -262,7 +262,7 @@ def max_clients() -> RespError:
 
 
 def protocol(text: str) -> RespError:
-    """A malformed frame; the connection is closed after it. `text`: `"Protocol error: invalid multibulk length"`."""
+    """The error for a malformed frame, after which the connection is closed. `text` starts with `Protocol error:`."""
     return RespError(f"ERR {text}")
 
 
@@ -309,18 +309,18 @@ def exec_abort_because(error: RespError) -> RespError:
 
 
 def transaction_too_large(commands_max: int, bytes_max: int) -> RespError:
-    return RespError(f"ERR a transaction may hold {commands_max} commands and {bytes_max >> 20} MiB at the most")
+    return RespError(f"ERR a transaction may hold at most {commands_max} commands and {bytes_max >> 20} MiB")
 
 
 def too_many_watched(keys_max: int) -> RespError:
-    return RespError(f"ERR a connection may watch {keys_max} keys at the most")
+    return RespError(f"ERR a connection may watch at most {keys_max} keys")
 
 
 def no_script() -> RespError:
     return RespError("NOSCRIPT No matching script. Please use EVAL.")
 
 
-# --- where a key lives ---
+# --- key routing ---
 
 
 def cross_slot() -> RespError:
@@ -331,21 +331,21 @@ def moved(slot: int, host: str, port: int) -> RespError:
     return RespError(f"MOVED {slot} {host}:{port}")
 
 
-# --- what happened to a command in the cluster ---
+# --- the outcome of a command in the cluster ---
 
 
 def cluster_down(reason: str = "no leader for the shard of this key") -> RespError:
-    """Nothing was proposed: safe to send again."""
+    """The error for a command that was never proposed and is therefore safe to retry."""
     return RespError(f"CLUSTERDOWN {reason}; the command was not applied")
 
 
 def timeout(reason: str = "no outcome in time") -> RespError:
-    """An entry may exist somewhere: only the data can tell."""
+    """The error for a command with an unknown outcome: its log entry may exist on some replica."""
     return RespError(f"TIMEOUT {reason}; the command may have been applied")
 
 
 def partly_applied(error: RespError) -> RespError:
-    """Of a command that spans shards, some did their part and one answered `error`."""
+    """The error for a multi-shard write that succeeded on some shards and failed with `error` on another."""
     return RespError(
         f"TIMEOUT some shards applied their part, another answered '{error.text}'; "
         "the command may have been applied in part"
@@ -353,7 +353,7 @@ def partly_applied(error: RespError) -> RespError:
 
 
 def misconf(reason: str) -> RespError:
-    """Writes are refused before anything is proposed, as the disk is full."""
+    """The error for a write that is rejected before it is proposed, for example because the disk is full."""
     return RespError(f"MISCONF writes are refused: {reason}; the command was not applied")
 
 
@@ -362,20 +362,20 @@ def is_misconf(error: RespError) -> bool:
 
 
 def is_refusal(error: RespError) -> bool:
-    """Whether a shard takes no such command for now: it is busy, or has no room."""
+    """Whether `error` comes from admission control: the shard is busy, or out of disk space or memory."""
     return error.text.startswith(("BUSY ", "MISCONF ", "OOM "))
 
 
 def too_much_at_once(bytes_max: int) -> RespError:
-    """What is written together has grown too large for the log; sent again by itself the command may do."""
+    """The error for a batch that has outgrown one log entry. The command may succeed if it is retried alone."""
     return RespError(
-        f"ERR commands that are applied together may write about {bytes_max >> 20} MiB at the most; "
+        f"ERR commands that are applied together may write at most about {bytes_max >> 20} MiB; "
         "the command was not applied"
     )
 
 
 def reply_too_large(bytes_max: int) -> RespError:
-    """See `respkv.reply_limit`."""
+    """The error that replaces a reply of more than `bytes_max`. It makes the shard roll back the command's writes."""
     error = RespError(
         f"ERR reply exceeds maximum allowed size ({bytes_max >> 20} MiB), request fewer elements at a time; "
         "the command was not applied"
@@ -385,7 +385,7 @@ def reply_too_large(bytes_max: int) -> RespError:
 
 
 def reply_backlog_full(bytes_max: int) -> RespError:
-    """Too many large replies are waiting for one client, or for one node that forwards commands."""
+    """The error used when too many large replies are queued for one client, or for one forwarding node."""
     return RespError(
         f"ERR pending replies exceed maximum allowed size ({bytes_max >> 20} MiB), pipeline fewer commands with large "
         "replies; the command was not applied"
@@ -393,21 +393,21 @@ def reply_backlog_full(bytes_max: int) -> RespError:
 
 
 def oom() -> RespError:
-    """`maxmemory` is reached."""
+    """The error for a write that is rejected because `maxmemory` is reached."""
     return RespError("OOM command not allowed when used memory > 'maxmemory'.")
 
 
 def script_lost() -> RespError:
-    return cluster_down("the leader was lost while it had this script")
+    return cluster_down("the leader was lost while it was handling this script")
 
 
 def damaged(where: str) -> RespError:
-    """A read of a value that is not what it was, where no other replica has it."""
-    return RespError(f"ERR the value is damaged on the disk and there is no other replica: {where}")
+    """The error for reading a corrupt value that no other replica can supply."""
+    return RespError(f"ERR the value is corrupt on disk and there is no other replica: {where}")
 
 
 def unreadable(reason: str) -> RespError:
-    """The system refuses what it takes to read a value (descriptors, for instance), which may pass."""
+    """The error for a read that failed for a possibly transient reason, such as a lack of file descriptors."""
     return RespError(f"ERR the value cannot be read now: {reason}")
 
 

@@ -1,9 +1,9 @@
-"""Reply values: what a command returns, before any wire format is chosen.
+"""Reply values: the results of commands, independent of the wire format.
 
-Plain Python values stand for themselves: `bytes` is a bulk string, `int` an integer, `None` a null, `list` an
-array, `float` a double, `bool` a boolean, `dict` a map (a flat array in RESP2), `set`/`frozenset` a set.
-What has no Python counterpart has a small type here. The encoder (`respkv.resp.encoder`) turns them into RESP2 or
-RESP3; node-to-node links carry them as MessagePack (`respkv.cluster.codec`).
+Most replies are plain Python values: `bytes` is a bulk string, `int` an integer, `None` a null, `list` an array,
+`float` a double, `bool` a boolean, `dict` a map (a flat array in RESP2), and `set` or `frozenset` a set. This module
+defines types for the rest. `respkv.resp.encoder` encodes replies as RESP2 or RESP3, and `respkv.cluster.codec` as
+MessagePack for peer links.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ class Simple:
 class RespError(Exception):
     """An error reply, raised or returned by a command.
 
-    `text` is the whole line without the leading `-`, its first word the error code: `"ERR syntax error"`.
+    `text` is the whole line without the leading `-`. Its first word is the error code: `"ERR syntax error"`.
     """
 
     is_counted = False
-    """Whether a script got it from a command, and it was counted there."""
+    """Whether the error statistics already include this error, because a script received it from a command."""
     is_oversize = False
-    """Whether it replaces a reply that exceeds the size limit. What its command has written must be rolled back."""
+    """Whether this error replaces a reply that exceeds the size limit. The command's writes must be rolled back."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text)
@@ -54,7 +54,7 @@ class RespError(Exception):
 
 
 class LongBulk:
-    """A bulk string in parts, so long that they are joined only where it goes to its client."""
+    """A large bulk string, kept in chunks until it is written to the client."""
 
     __slots__ = ("parts", "value_bytes")
 
@@ -64,10 +64,10 @@ class LongBulk:
 
 
 class OrderedSet:
-    """A set (`~`) in the order given, also of what Python's sets cannot hold; an array in RESP2.
+    """A RESP3 set (`~`) that keeps its order and may hold unhashable items. RESP2 clients get an array.
 
-    Nothing is looked up in it: that no item comes twice is for its maker to see to. Data commands answer with this and
-    not with a Python set, which reaches other nodes as a list.
+    The caller must ensure that the items are unique. Data commands return this type instead of a Python set, which
+    would reach other nodes as a list.
     """
 
     __slots__ = ("items",)
@@ -82,9 +82,9 @@ class OrderedSet:
 
 
 class Pairs:
-    """Items in twos, such as members with their scores: one after the other in RESP2, an array for each pair in RESP3.
+    """A sequence of pairs, such as members and scores: a flat array in RESP2, an array of pairs in RESP3.
 
-    `words` has the items of all pairs in a row.
+    `words` holds the flattened items.
     """
 
     __slots__ = ("words",)
@@ -99,7 +99,7 @@ class Pairs:
 
 
 class PairMap:
-    """A map of RESP3, of which RESP2 gets an array of pairs: what was read from each of several streams."""
+    """A RESP3 map that RESP2 clients get as an array of pairs. XREAD uses it for the entries of each stream."""
 
     __slots__ = ("pairs",)
 
@@ -113,7 +113,7 @@ class PairMap:
 
 
 class Push:
-    """An out-of-band message of RESP3 (`>`); RESP2 connections get it as an array."""
+    """A RESP3 out-of-band message (`>`). RESP2 clients get an array."""
 
     __slots__ = ("items",)
 
@@ -122,7 +122,7 @@ class Push:
 
 
 class Encoded:
-    """What is on the wire already, in the protocol of the client that gets it."""
+    """A reply that is already encoded in the protocol version of its client."""
 
     __slots__ = ("data",)
 
@@ -131,7 +131,7 @@ class Encoded:
 
 
 class Verbatim:
-    """A verbatim string of RESP3 with its three-letter format; a bulk string in RESP2."""
+    """A RESP3 verbatim string with a three-letter format. RESP2 clients get a bulk string."""
 
     __slots__ = ("format", "text")
 
@@ -141,7 +141,7 @@ class Verbatim:
 
 
 class BigNumber:
-    """An integer of any size in RESP3, by its digits; a bulk string in RESP2."""
+    """A RESP3 integer of arbitrary size, given as decimal digits. RESP2 clients get a bulk string."""
 
     __slots__ = ("text",)
 
@@ -150,7 +150,7 @@ class BigNumber:
 
 
 class Decimal:
-    """A double of RESP3, by its digits; a bulk string in RESP2."""
+    """A RESP3 double, given as preformatted text. RESP2 clients get a bulk string."""
 
     __slots__ = ("text",)
 

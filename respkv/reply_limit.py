@@ -20,7 +20,7 @@ from respkv import errors
 from respkv.reply import Encoded, LongBulk, OrderedSet, PairMap, Pairs, RespError, Simple, Verbatim
 
 REPLY_BYTES_MAX = 513 << 20
-"""The largest string, 512 MiB, and room for the key and field names around it."""
+"""The maximum string size, 512 MiB, plus room for the key and field names around it."""
 ELEMENT_BYTES: Final = 32
 """Approximately the memory that a decoded element takes in addition to its bytes."""
 LARGE_REPLY_BYTES = 64 << 10

@@ -1,6 +1,6 @@
-"""Users and what they may do: Redis's access control lists, without I/O.
+"""Users and their permissions: Redis's access control lists, without I/O.
 
-`catalog` numbers the commands, `selector` is one set of rules, `user` a user with passwords and selectors, `users` all
-of them as text and back, `denials` the log of what was refused. Who asks, when users change and how all nodes learn of
-it is the server's business.
+`catalog` assigns a bit to each command, `selector` holds one set of rules, `user` adds passwords to selectors, `users`
+reads and writes ACL files, and `denials` is the ACL log. The server decides when permissions are checked and how
+changes are replicated.
 """

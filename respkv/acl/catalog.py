@@ -1,7 +1,7 @@
-"""Every command that a rule can name, as one bit each: what a user may run is then one int, and a category a mask.
+"""Assigns a bit to every command that an ACL rule can name, so that permissions and categories are bit masks.
 
-The commands are those of the command table and, so that rules written for Redis keep their meaning, those of Redis that
-respkv does not have. Bit `FUTURE` stands for commands that come with a later version: `+@all` sets it.
+The catalog contains the command table and the Redis commands that respkv lacks, so that rules written for Redis keep
+their meaning. One more bit, `future`, stands for commands of later versions; `+@all` sets it.
 """
 
 from __future__ import annotations
@@ -16,20 +16,23 @@ from respkv.commands.core.table import CATEGORIES, Spec, all_specs
 
 
 class Catalog:
-    """bits        the number of the bit of each command and subcommand, by full name
-    subcommands for each container, the mask of its subcommands
-    members     for each category, the mask of the commands that are in it
-    reach       for each category, the mask of those that a rule about it changes: a container and all in it
-    weighed     the mask of those that Redis 7.0 has: what describes a user is chosen by these alone, as there
-    future      the mask of the commands that are not there yet
-    every       all of them, future ones included
+    """The bit numbers of all commands, and the masks derived from them.
+
+    Attributes:
+        bits: the bit number of each command and subcommand, by full name.
+        subcommands: the mask of the subcommands of each container command.
+        members: the mask of the commands in each category.
+        reach: the mask that a rule on each category changes: its members and their subcommands.
+        baseline: the mask of the Redis 7.0 commands. Only these determine the categories that describe a user.
+        future: the bit for commands of later versions.
+        every: the mask of all commands, including `future`.
     """
 
     def __init__(self, commands: dict[str, frozenset[str]], newer: Iterable[str] = ()) -> None:
         self.bits = {name: bit for bit, name in enumerate(sorted(commands))}
         self.future = 1 << len(self.bits)
         self.every = self.future * 2 - 1
-        self.weighed = (self.future - 1) & ~sum(1 << self.bits[name] for name in newer)
+        self.baseline = (self.future - 1) & ~sum(1 << self.bits[name] for name in newer)
         self.subcommands: dict[str, int] = defaultdict(int)
         for name, bit in self.bits.items():
             container, _, child = name.partition("|")
@@ -43,7 +46,7 @@ class Catalog:
                 self.reach[category] |= self.mask(name)
 
     def mask(self, name: str) -> int:
-        """The command `name` and its subcommands."""
+        """Returns the mask of the command `name` and its subcommands."""
         return 1 << self.bits[name] | self.subcommands.get(name, 0)
 
     def is_container(self, name: str) -> bool:
@@ -51,12 +54,12 @@ class Catalog:
 
 
 def _known() -> dict[str, frozenset[str]]:
-    """The categories of each command of the command table."""
+    """Returns the ACL categories of each command in the command table."""
     return {spec.name: spec.categories for spec in known_specs()}
 
 
 def known_specs() -> list[Spec]:
-    """Every command and subcommand that respkv has, by name."""
+    """Returns every command and subcommand in the command table, sorted by name."""
     return [each for spec in all_specs() for each in (spec, *children(spec))]
 
 
@@ -73,6 +76,6 @@ def _foreign() -> dict[str, frozenset[str]]:
 
 @cache
 def catalog() -> Catalog:
-    """The catalog of the full command table, which must be filled by the first call."""
+    """Returns the cached catalog. The command table must be complete before the first call."""
     newer = [spec.name for spec in known_specs() if tuple(map(int, spec.since.split("."))) >= (7, 1)]
     return Catalog(_foreign() | _known(), newer)

@@ -1,4 +1,4 @@
-"""The log of what was refused: commands, keys, channels and passwords. Alike ones within a minute are one entry."""
+"""The ACL log: denied commands, keys, channels and logins. Similar denials within a minute share one entry."""
 
 from __future__ import annotations
 
@@ -11,15 +11,19 @@ from typing import Final
 from respkv.acl.selector import CHANNEL, COMMAND, KEY
 from respkv.reply import Reply
 
-ALIKE_FOR_S: Final = 60.0
-_LOOK_BACK: Final = 10
+GROUPING_WINDOW_S: Final = 60.0
+_ENTRIES_SEARCHED: Final = 10
 AUTH: Final = 3
 REASONS: Final = {COMMAND: b"command", KEY: b"key", AUTH: b"auth", CHANNEL: b"channel"}
 
 
 @dataclass(slots=True, eq=False)
 class Entry:
-    """`object` is the command, key or channel; `context` is toplevel or multi; `at` in s of the caller's clock."""
+    """One entry of the ACL log.
+
+    `object` is the command, key or channel, `context` is for example `toplevel` or `multi`, and `at` is the time of the
+    last denial, in seconds on the caller's clock.
+    """
 
     reason: int
     context: bytes
@@ -31,21 +35,23 @@ class Entry:
     id: int = 0
     created_at: float = 0.0
 
-    def alike(self, other: Entry) -> bool:
+    def is_similar(self, other: Entry) -> bool:
         mine = (self.reason, self.context, self.object, self.user)
-        return mine == (other.reason, other.context, other.object, other.user) and other.at - self.at <= ALIKE_FOR_S
+        return (
+            mine == (other.reason, other.context, other.object, other.user) and other.at - self.at <= GROUPING_WINDOW_S
+        )
 
 
 class Denials:
-    """The newest entries, newest first; at most `acllog-max-len`."""
+    """The most recent log entries, newest first, limited by `acllog-max-len`."""
 
     def __init__(self) -> None:
         self._entries: list[Entry] = []
         self._ids = itertools.count()
 
     def add(self, entry: Entry, entries_max: int) -> None:
-        for earlier in islice(self._entries, _LOOK_BACK):
-            if earlier.alike(entry):
+        for earlier in islice(self._entries, _ENTRIES_SEARCHED):
+            if earlier.is_similar(entry):
                 self._entries.remove(earlier)
                 entry.count = earlier.count + 1
                 entry.id, entry.created_at = earlier.id, earlier.created_at
@@ -59,7 +65,7 @@ class Denials:
         self._entries.clear()
 
     def tell(self, count: int, now: float) -> Sequence[dict[bytes, Reply]]:
-        """The newest `count` entries as ACL LOG answers them."""
+        """Returns the newest `count` entries in the reply format of ACL LOG."""
         return [
             {
                 b"count": entry.count,

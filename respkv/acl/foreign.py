@@ -1,7 +1,7 @@
-"""Redis 7.0's commands that respkv does not have (yet), with their ACL categories.
+"""Redis 7.0 commands with their ACL categories, for those that the command table lacks.
 
-Rules written for Redis name them (`+sadd`, `-@stream`), and a category must mean the same with them or without. Those
-that the command table has by now are skipped. One group a line: the categories, then the commands.
+Rules written for Redis may name these commands, and a category must have the same meaning whether or not respkv
+implements them. Entries that are also in the command table are ignored. Each group lists categories, then commands.
 """
 
 from typing import Final

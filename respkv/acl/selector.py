@@ -1,9 +1,7 @@
-"""One set of rules: which commands, on which keys, on which channels. A command needs one selector that allows all of
-it.
+"""An ACL selector: a set of rules for commands, keys and channels. One selector must permit a command entirely.
 
-Rules, their order and their errors are those of Redis 7.0 (`ACLSetSelector`); `describe` writes them back in the words
-that Redis finds (`ACLDescribeSelectorCommandRules`): categories first, as long as they explain more than they get
-wrong.
+The rules, their order and their errors follow Redis 7.0 (`ACLSetSelector`). `describe` produces the same text as Redis
+(`ACLDescribeSelectorCommandRules`): it lists categories first, as long as they match more commands than they mismatch.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ from respkv.resp.inline import UnbalancedQuotesError, split_words
 
 READ, WRITE = 1, 2
 _MARKS: Final = {READ: b"%R~", WRITE: b"%W~", READ | WRITE: b"~"}
-_NEEDS: Final = {"access": READ, "insert": WRITE, "delete": WRITE, "update": WRITE}
+_REQUIRED: Final = {"access": READ, "insert": WRITE, "delete": WRITE, "update": WRITE}
 _SPACE: Final = frozenset(b" \t\n\v\f\r\0")
 _READING_EVERY_KEY: Final = frozenset(("backup|begin", "backup|read"))
 """Commands that return the values of all keys without naming any. They require `~*` or `%R~*`."""
@@ -39,16 +37,16 @@ SUBCOMMAND_ARGUMENT: Final = "Allowing first-arg of a subcommand is not supporte
 
 
 @cache
-def _needs(access: Access) -> int:
-    """What a user must be allowed who does that with a key."""
-    needs = 0
+def _required_permissions(access: Access) -> int:
+    """Returns the permissions (`READ`, `WRITE`) that the key spec flags `access` require."""
+    required = 0
     for flag in access:
-        needs |= _NEEDS.get(flag, 0)
-    return needs
+        required |= _REQUIRED.get(flag, 0)
+    return required
 
 
 class RuleError(ValueError):
-    """A rule that cannot be. `reason` is one of the texts above, in Redis's words."""
+    """An invalid ACL rule. `reason` is Redis's error text."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -56,9 +54,9 @@ class RuleError(ValueError):
 
 
 class Denial(NamedTuple):
-    """Why a command may not be run. `reason` orders what to tell when several selectors refuse: the larger one.
+    """The reason why a command is denied. If several selectors deny it, the largest `reason` is reported.
 
-    `position` is that of the key or channel among the arguments.
+    `position` is the index of the denied key or channel in the arguments.
     """
 
     reason: int
@@ -69,15 +67,18 @@ COMMAND, KEY, CHANNEL = 1, 2, 4
 
 
 def has_space(text: bytes) -> bool:
-    """Whether `text` holds white space or a NUL, which names and patterns may not."""
+    """Whether `text` contains whitespace or a NUL, which are not allowed in names and patterns."""
     return not _SPACE.isdisjoint(text)
 
 
 class Selector:
-    """commands     mask of what may be run; `every_command` says that it needs no look
-    first_words  for a command that is not allowed as such: the first arguments with which it is
-    keys         for each pattern, what may be done with keys that match (`READ | WRITE`)
-    channels     patterns of channels
+    """The commands, keys and channels that one set of rules permits.
+
+    Attributes:
+        commands: the mask of permitted commands. If `every_command` is set, it need not be checked.
+        first_words: for a command that is otherwise denied, the first arguments with which it is permitted.
+        keys: the permissions (`READ | WRITE`) for each key pattern.
+        channels: the permitted channel patterns.
     """
 
     __slots__ = (
@@ -100,10 +101,10 @@ class Selector:
         self.first_words: dict[str, list[str]] = {}
         self.keys: dict[bytes, int] = {}
         self.channels: list[bytes] = []
-        self._forget()
+        self._clear_caches()
 
-    def _forget(self) -> None:
-        """What was worked out of the rules, when it was asked for."""
+    def _clear_caches(self) -> None:
+        """Clears the caches that are derived lazily from the rules."""
         self._allowed: dict[Spec, bool] = {}
         self._matchers: list[tuple[int, Matcher]] | None = None
 
@@ -116,11 +117,11 @@ class Selector:
 
     @classmethod
     def parse(cls, text: bytes, every_channel: bool) -> Selector:
-        """A selector from rules separated by spaces, as they stand between parentheses. Raises RuleError."""
+        """Parses the space-separated rules between a selector's parentheses. Raises RuleError."""
         selector = cls(every_channel)
         try:
             rules = split_words(text)
-        except UnbalancedQuotesError:  # Redis finds no rules then
+        except UnbalancedQuotesError:  # Redis treats this as an empty list of rules
             rules = []
         for rule in rules:
             selector.apply(rule)
@@ -129,11 +130,11 @@ class Selector:
     # -- rules
 
     def apply(self, rule: bytes) -> None:
-        """Changes the selector as `rule` says. Raises RuleError, and then nothing has changed."""
+        """Applies one rule. Raises RuleError, in which case the selector is unchanged."""
         word = rule.lower()
-        self._forget()
-        if word in _WHOLE:
-            _WHOLE[word](self)
+        self._clear_caches()
+        if word in _KEYWORDS:
+            _KEYWORDS[word](self)
         elif rule[:1] in (b"~", b"%"):
             self._add_keys(rule)
         elif rule[:1] == b"&":
@@ -176,20 +177,20 @@ class Selector:
     def _add_keys(self, rule: bytes) -> None:
         if self.every_key:
             raise RuleError(KEYS_AFTER_ALL)
-        may, pattern = READ | WRITE, rule[1:]
+        permissions, pattern = READ | WRITE, rule[1:]
         if rule[:1] == b"%":
             letters, _, pattern = rule[1:].partition(b"~")
-            may = 0
+            permissions = 0
             for letter in letters.upper():
                 bit = {ord("R"): READ, ord("W"): WRITE}.get(letter, 0)
-                if not bit or may & bit:
+                if not bit or permissions & bit:
                     raise RuleError(SYNTAX)
-                may |= bit
-            if not may:
+                permissions |= bit
+            if not permissions:
                 raise RuleError(SYNTAX)
         if has_space(pattern):
             raise RuleError(SYNTAX)
-        self.keys[pattern] = self.keys.get(pattern, 0) | may
+        self.keys[pattern] = self.keys.get(pattern, 0) | permissions
 
     def _add_channels(self, pattern: bytes) -> None:
         if self.every_channel:
@@ -205,7 +206,7 @@ class Selector:
         return name
 
     def _change(self, name: str, *, allow: bool) -> None:
-        """Allows or refuses a command with all its subcommands."""
+        """Allows or denies a command and all its subcommands."""
         self._set(catalog().mask(name), allow)
         self.first_words.pop(name, None)
 
@@ -217,7 +218,7 @@ class Selector:
             self.every_command = False
 
     def _allow(self, name: str) -> None:
-        """`command`, `container|subcommand`, or `command|argument` for a command without subcommands."""
+        """Allows `command`, `container|subcommand`, or `command|argument` for a command without subcommands."""
         command, bar, argument = name.rpartition("|")
         if not bar:
             self._change(self._known(name.lower()), allow=True)
@@ -242,10 +243,10 @@ class Selector:
         for name in [name for name in self.first_words if reach >> catalog().bits[name] & 1]:
             del self.first_words[name]
 
-    # -- back to words
+    # -- serialization
 
     def describe(self) -> bytes:
-        """The rules that make this selector of an empty one."""
+        """Returns the rules that turn an empty selector into this one."""
         parts = [self.describe_keys()] if self.every_key or self.keys else []
         if self.every_channel:
             parts.append(b"&*")
@@ -256,7 +257,7 @@ class Selector:
     def describe_keys(self) -> bytes:
         if self.every_key:
             return b"~*"
-        return b" ".join(_MARKS[may] + pattern for pattern, may in self.keys.items())
+        return b" ".join(_MARKS[permissions] + pattern for pattern, permissions in self.keys.items())
 
     def describe_channels(self) -> bytes:
         return b"&*" if self.every_channel else b" ".join(b"&" + channel for channel in self.channels)
@@ -280,12 +281,12 @@ class Selector:
 
     @staticmethod
     def _fitting_categories(left: int, add: bool) -> list[str]:
-        """Categories that say most of what the mask `left` says, the best fit first, each about what then is left."""
+        """Greedily selects the categories that best cover the mask `left`, each one fitted to what remains of it."""
         known, chosen = catalog(), list[str]()
         while True:
             best, fewest, most = "", 1 << 30, 0
             for category in CATEGORIES:
-                members = known.members[category] & known.weighed
+                members = known.members[category] & known.baseline
                 on = (left & members).bit_count()
                 off = members.bit_count() - on
                 same, different = (on, off) if add else (off, on)
@@ -297,10 +298,10 @@ class Selector:
             chosen.append(best)
             left = left & ~known.reach[best] if add else left | known.reach[best]
 
-    # -- questions
+    # -- permission checks
 
     def check(self, spec: Spec, args: Sequence[bytes]) -> Denial | None:
-        """Why this selector does not allow the command, or None if it does. Arguments are those that `spec` takes."""
+        """Returns why this selector denies the command, or None if it is allowed. `args` must match `spec`'s arity."""
         if not (self.every_command or "no_auth" in spec.flags or self._allows(spec, args)):
             return Denial(COMMAND, 0)
         if not self.every_key:
@@ -327,14 +328,14 @@ class Selector:
         return args[1].decode("utf-8", "surrogateescape").lower() in map(str.lower, words)
 
     def allows_key(self, key: bytes, access: Access) -> bool:
-        """Whether what `access` (flags of a key spec) says may be done with `key`."""
+        """Whether `key` may be accessed as the key spec flags `access` describe."""
         if self.every_key:
             return True
         if self._matchers is None:
-            self._matchers = [(may, matcher(pattern)) for pattern, may in self.keys.items()]
-        needs = _needs(access)
-        for may, matches_pattern in self._matchers:  # noqa: SIM110 - for every key, and `any` costs three times as much
-            if may & needs == needs and matches_pattern(key):
+            self._matchers = [(permissions, matcher(pattern)) for pattern, permissions in self.keys.items()]
+        required = _required_permissions(access)
+        for granted, matches_pattern in self._matchers:
+            if granted & required == required and matches_pattern(key):
                 return True
         return False
 
@@ -343,7 +344,7 @@ class Selector:
         return self.every_key or bool(self.keys.get(b"*", 0) & READ)
 
     def allows_channel(self, channel: bytes, is_pattern: bool) -> bool:
-        """A pattern to subscribe to must be one of those allowed, letter by letter; a channel must match one."""
+        """Whether a channel matches an allowed pattern. A subscription pattern must equal an allowed pattern."""
         if self.every_channel:
             return True
         if is_pattern:
@@ -351,7 +352,7 @@ class Selector:
         return any(matches(pattern, channel) for pattern in self.channels)
 
 
-_WHOLE: Final = {
+_KEYWORDS: Final = {
     b"allkeys": Selector.all_keys,
     b"~*": Selector.all_keys,
     b"resetkeys": Selector.reset_keys,

@@ -1,7 +1,7 @@
-"""One user: whether it may log in, with which passwords, and what it may do then.
+"""An ACL user: its enabled state, passwords and permissions.
 
-A `User` in use is never changed: `changed` gives another one, so that a rule that is refused leaves nothing half done,
-and connections can be asked about the old and the new one. Rules and texts are those of Redis 7.0 (`ACLSetUser`).
+A `User` is immutable once it is in use. `changed` returns a new one, so an invalid rule leaves no partial change, and
+connections can be checked against both versions. Rules and error texts follow Redis 7.0 (`ACLSetUser`).
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ _HASH_CHARACTERS: Final = 64
 
 
 class UnmatchedParenthesis(ValueError):
-    """A selector that is opened by `rule` and never closed."""
+    """A selector that `rule` opens is never closed."""
 
     def __init__(self, rule: bytes) -> None:
         super().__init__(rule)
         self.rule = rule
 
 
-class RefusedRule(RuleError):
-    """The rule that was refused, and why."""
+class InvalidRule(RuleError):
+    """A RuleError that also carries the invalid rule."""
 
     def __init__(self, rule: bytes, reason: str) -> None:
         super().__init__(reason)
@@ -40,10 +40,13 @@ class RefusedRule(RuleError):
 
 
 class User:
-    """passwords   SHA-256 of each, in hexadecimal digits
-    open        every password will do (`nopass`)
-    sanitize    None until a rule says which; respkv always checks what RESTORE is given
-    selectors   what is allowed; the first one is the user's own, the others stand in parentheses
+    """A user's credentials and selectors.
+
+    Attributes:
+        passwords: the SHA-256 hash of each password, in hexadecimal.
+        open: whether any password is accepted (`nopass`).
+        sanitize: None until a rule sets it. respkv always validates RESTORE payloads.
+        selectors: the root selector, followed by those given in parentheses.
     """
 
     __slots__ = ("enabled", "everything", "name", "open", "passwords", "sanitize", "selectors")
@@ -52,7 +55,7 @@ class User:
         self.name = name
         self.sanitize: bool | None = None
         self.everything = False
-        """Nothing that this user sends needs a look."""
+        """Whether the user is unrestricted, so that permission checks can be skipped."""
         self._reset(every_channel)
 
     def _reset(self, every_channel: bool) -> None:
@@ -62,21 +65,21 @@ class User:
         self.selectors = [Selector(every_channel)]
 
     def changed(self, rules: Iterable[bytes], every_channel: bool = False) -> User:
-        """This user after `rules`. `every_channel`: new selectors may use all channels (`acl-pubsub-default`).
+        """Returns a copy with `rules` applied. Raises InvalidRule or UnmatchedParenthesis.
 
-        Raises RefusedRule, UnmatchedParenthesis.
+        With `every_channel`, new selectors allow all channels (`acl-pubsub-default`).
         """
         other = self.copy()
         for rule in merged(rules):
             try:
                 other.apply(rule, every_channel)
             except RuleError as error:
-                raise RefusedRule(rule, error.reason) from None
-        other.settle()
+                raise InvalidRule(rule, error.reason) from None
+        other.refresh()
         return other
 
     def with_password(self, password: str) -> User:
-        """This user with that one password alone, as CONFIG SET requirepass makes it; an empty one is none."""
+        """Returns a copy with only this password, as CONFIG SET requirepass does. An empty one means `nopass`."""
         secret = b">" + password.encode("utf-8", "surrogateescape") if password else b"nopass"
         return self.changed([b"resetpass", secret])
 
@@ -85,15 +88,15 @@ class User:
         other.enabled, other.open, other.sanitize = self.enabled, self.open, self.sanitize
         other.passwords = list(self.passwords)
         other.selectors = [selector.copy() for selector in self.selectors]
-        other.settle()
+        other.refresh()
         return other
 
-    def settle(self) -> None:
-        """Works out what is asked for each command."""
+    def refresh(self) -> None:
+        """Recomputes `everything` after the selectors have changed."""
         self.everything = any(s.every_command and s.every_key and s.every_channel for s in self.selectors)
 
     def apply(self, rule: bytes, every_channel: bool) -> None:
-        """One rule, on a user that nobody uses yet. Raises RuleError, and then nothing has changed."""
+        """Applies one rule to a user that is not in use yet. Raises RuleError, in which case nothing has changed."""
         word, first = rule.lower(), rule[:1]
         if not rule:
             return
@@ -124,10 +127,10 @@ class User:
             self.passwords.append(hashed)
         self.open = False
 
-    # -- questions
+    # -- permission checks
 
     def accepts(self, password: bytes) -> bool:
-        """Whether one can log in with it. The time it takes tells nothing about passwords."""
+        """Whether `password` authenticates this user. Hashes are compared in constant time."""
         if not self.enabled:
             return False
         given = sha256(password).hexdigest().encode()
@@ -135,27 +138,27 @@ class User:
         return self.open or any(found)
 
     def check(self, spec: Spec, args: Sequence[bytes]) -> Denial | None:
-        """Why this user may not run the command; None if it may."""
-        told = Denial(COMMAND, 0)
+        """Returns why this user may not run the command, or None if it is allowed."""
+        worst = Denial(COMMAND, 0)
         for selector in self.selectors:
             denial = selector.check(spec, args)
             if denial is None:
                 return None
-            told = max(told, denial)
-        return told
+            worst = max(worst, denial)
+        return worst
 
     def reads_every_key(self, spec: Spec, args: Sequence[bytes]) -> bool:
-        """Whether the user may read any key with this command."""
+        """Whether a selector allows this command and also allows reading every key."""
         return any(each.reads_every_key and each.check(spec, args) is None for each in self.selectors)
 
     def allows_channel(self, channel: bytes, is_pattern: bool) -> bool:
         return any(selector.allows_channel(channel, is_pattern) for selector in self.selectors)
 
-    # -- back to words
+    # -- serialization
 
     @property
     def flags(self) -> list[bytes]:
-        """In the order in which Redis tells them."""
+        """The user's flags, in the order in which Redis lists them."""
         found = [b"on" if self.enabled else b"off"]
         if self.open:
             found.append(b"nopass")
@@ -164,7 +167,7 @@ class User:
         return found
 
     def describe(self) -> bytes:
-        """The rules that make this user of a new one, as ACL LIST shows them."""
+        """Returns the rules that turn a new user into this one, as ACL LIST shows them."""
         own, *others = self.selectors
         words = [*self.flags, *(b"#" + hashed for hashed in self.passwords), own.describe()]
         return b" ".join([*words, *(b"(%b)" % selector.describe() for selector in others)])
@@ -181,12 +184,12 @@ _FLAGS: Final[dict[bytes, tuple[str, bool]]] = {
 
 
 def default_user(password: str = "") -> User:
-    """The user `default` as it is when nobody has changed it: may do everything. `requirepass` is its password."""
+    """Returns the initial `default` user, which is unrestricted. `password` is the value of `requirepass`."""
     return User(DEFAULT).changed([b"on", b"+@all", b"~*", b"&*"]).with_password(password)
 
 
 def _hash(rule: bytes) -> bytes:
-    """The hash in a rule about a password. Raises RuleError."""
+    """Returns the password hash that a `>`, `<`, `#` or `!` rule refers to. Raises RuleError."""
     if rule[:1] in (b">", b"<"):
         return sha256(rule[1:]).hexdigest().encode()
     if len(rule) != 1 + _HASH_CHARACTERS or not _HEX.issuperset(rule[1:]):
@@ -195,12 +198,12 @@ def _hash(rule: bytes) -> bytes:
 
 
 def merged(rules: Iterable[bytes]) -> list[bytes]:
-    """Rules with those selectors put together that were cut at their spaces. Raises UnmatchedParenthesis."""
+    """Rejoins the selectors in `rules` that were split at spaces. Raises UnmatchedParenthesis."""
     found: list[bytes] = []
     opened: list[bytes] = []
     for rule in rules:
         if rule.startswith(b"(") and not rule.endswith(b")"):
-            opened = [rule]  # even within one that is open, which is forgotten, as in Redis
+            opened = [rule]  # as in Redis, this discards a selector that is still open
         elif opened:
             opened.append(rule)
         else:
@@ -214,4 +217,4 @@ def merged(rules: Iterable[bytes]) -> list[bytes]:
     return found
 
 
-__all__ = ["DEFAULT", "SYNTAX", "RefusedRule", "UnmatchedParenthesis", "User", "default_user", "merged"]
+__all__ = ["DEFAULT", "SYNTAX", "InvalidRule", "UnmatchedParenthesis", "User", "default_user", "merged"]

@@ -1,6 +1,6 @@
-"""All users of a server: an immutable set, as text in the form of Redis's ACL files and back.
+"""The immutable set of a server's users, and its conversion to and from Redis's ACL file format.
 
-One line for each user, `user <name> <rules>`; blank lines are allowed, nothing else is.
+The file has one line per user, `user <name> <rules>`. The only other lines allowed are blank ones.
 """
 
 from __future__ import annotations
@@ -10,15 +10,17 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from respkv import errors
 from respkv.acl.selector import SYNTAX, UNKNOWN, RuleError, has_space
-from respkv.acl.user import DEFAULT, RefusedRule, UnmatchedParenthesis, User, merged
+from respkv.acl.user import DEFAULT, InvalidRule, UnmatchedParenthesis, User, merged
 from respkv.fileio.textfile import without_mark
 
 _NOTHING_CHANGED = "WARNING: ACL errors detected, no change to the previously active ACL rules was performed"
 
 
 class UsersError(ValueError):
-    """Lines that do not describe users; str() tells what is wrong with which, on one line, in Redis's words. `reason`
-    is that without what Redis says of the users that there were."""
+    """An invalid ACL file. `str()` lists the errors on one line, in Redis's wording.
+
+    `reason` is that text without Redis's closing remark that the active rules are unchanged.
+    """
 
     def __init__(self, reason: str, remark: str = "") -> None:
         super().__init__(f"{reason} {remark}" if remark else reason)
@@ -26,7 +28,7 @@ class UsersError(ValueError):
 
 
 class Users(Mapping[bytes, User]):
-    """Users by name, in the order of their names. One is called `default` wherever users may log in."""
+    """A mapping of users, sorted by name. A set that is used for authentication always contains `default`."""
 
     def __init__(self, users: Mapping[bytes, User]) -> None:
         self._users = dict(sorted(users.items()))
@@ -41,7 +43,7 @@ class Users(Mapping[bytes, User]):
         return len(self._users)
 
     def with_rules(self, name: bytes, rules: Sequence[bytes], every_channel: bool) -> Users:
-        """These users after ACL SETUSER. Raises RespError."""
+        """Returns the users after ACL SETUSER. Raises RespError."""
         if has_space(name):
             raise errors.generic("Usernames can't contain spaces or null characters")
         user = self.get(name) or User(name, every_channel)
@@ -50,24 +52,24 @@ class Users(Mapping[bytes, User]):
         except UnmatchedParenthesis as error:
             shown = errors.quoted(error.rule, len(error.rule))
             raise errors.generic(f"Unmatched parenthesis in acl selector starting at '{shown}'.") from None
-        except RefusedRule as error:
+        except InvalidRule as error:
             raise errors.acl_modifier(error.rule, error.reason) from None
 
     def with_user(self, user: User) -> Users:
         return Users({**self._users, user.name: user})
 
     def without(self, names: Sequence[bytes]) -> Users:
-        """These users after ACL DELUSER. Raises RespError."""
+        """Returns the users after ACL DELUSER. Raises RespError."""
         if DEFAULT in names:
             raise errors.generic("The 'default' user cannot be removed")
         return Users({name: user for name, user in self._users.items() if name not in names})
 
     def lines(self) -> list[bytes]:
-        """As ACL LIST shows them."""
+        """Returns one line per user, as ACL LIST shows them."""
         return [b"user %b %b" % (name, user.describe()) for name, user in self.items()]
 
     def except_for(self, user: User) -> Users:
-        """Without this very object."""
+        """Returns the users without `user`, which is compared by identity."""
         return Users({name: each for name, each in self._users.items() if each is not user})
 
     def to_text(self) -> bytes:
@@ -77,10 +79,10 @@ class Users(Mapping[bytes, User]):
     def from_text(
         cls, text: bytes, source: str, default: User, *, every_channel: bool = False, lenient: bool = False
     ) -> Users:
-        """The inverse of `to_text`; `source` is the text's name for errors. Raises UsersError.
+        """Parses an ACL file. `source` names it in error messages. Raises UsersError.
 
-        `default` is the user of this name if the text has none. With `lenient`, rules about commands that are not known
-        here are left out: there is nothing here that they could allow or forbid.
+        `default` is used if the file does not define the default user. With `lenient`, rules about unknown commands are
+        ignored, because they cannot allow or deny anything on this node.
         """
         users: dict[bytes, User] = {}
         problems: list[str] = []
@@ -94,25 +96,25 @@ class Users(Mapping[bytes, User]):
         if problems:
             raise UsersError(" ".join(problems), _NOTHING_CHANGED)
         for user in users.values():
-            user.settle()
+            user.refresh()
         return cls({DEFAULT: default, **users})
 
 
 def _read_line(
-    users: dict[bytes, User], problems: list[str], words: list[bytes], place: str, number: int, every_channel: bool
+    users: dict[bytes, User], problems: list[str], words: list[bytes], location: str, number: int, every_channel: bool
 ) -> None:
-    """Adds the user of one line to `users`, or what is wrong with it to `problems`."""
-    glued = next((word for word in words if _is_glued(word)), None)
-    if glued is not None:
-        shown = errors.quoted(re.sub(rb"(?s)([<>#!]).*", rb"\1...", glued))  # without a password or its hash
-        problems.append(f"{place}: '{shown}' holds a space that is no plain one.")
+    """Parses one line, and adds its user to `users` and its errors to `problems`."""
+    ambiguous = next((word for word in words if _hides_rules(word)), None)
+    if ambiguous is not None:
+        shown = errors.quoted(re.sub(rb"(?s)([<>#!]).*", rb"\1...", ambiguous))  # hides passwords and hashes
+        problems.append(f"{location}: '{shown}' contains non-ASCII whitespace; use plain spaces.")
         return
     if words[0] != b"user" or len(words) < 2:
-        problems.append(f"{place} should start with user keyword followed by the username.")
+        problems.append(f"{location} should start with user keyword followed by the username.")
         return
     name, rules = words[1], words[2:]
     if has_space(name):
-        problems.append(f"'{place}: username '{errors.quoted(name)}' contains invalid characters.")
+        problems.append(f"'{location}: username '{errors.quoted(name)}' contains invalid characters.")
         return
     if name in users:
         problems.append(f"WARNING: Duplicate user '{errors.quoted(name)}' found on line {number}.")
@@ -121,25 +123,25 @@ def _read_line(
     try:
         rules = merged(rules)
     except UnmatchedParenthesis:
-        problems.append(f"{place}: Unmatched parenthesis in selector definition.")
+        problems.append(f"{location}: Unmatched parenthesis in selector definition.")
         return
-    told = False
+    reported = False
     for rule in rules:
         try:
             user.apply(rule.strip(b"\t\r\n"), every_channel)
         except RuleError as error:
-            if error.reason == UNKNOWN:  # holds no secret, so it can be shown
+            if error.reason == UNKNOWN:  # such a rule contains no secret, so it can be shown
                 shown = errors.quoted(rule, len(rule))
-                problems.append(f"{place}: Error in applying operation '{shown}': {error.reason}.")
-            elif not told:
-                problems.append(f"{place}: {error.reason}.")
-                told = True
+                problems.append(f"{location}: Error in applying operation '{shown}': {error.reason}.")
+            elif not reported:
+                problems.append(f"{location}: {error.reason}.")
+                reported = True
 
 
-def _is_glued(word: bytes) -> bool:
-    """Whether rules stand in `word` behind spaces that separate nothing here, such as the non-breaking one.
+def _hides_rules(word: bytes) -> bool:
+    """Whether `word` hides rules after Unicode whitespace that is not a separator, such as a no-break space.
 
-    Names and patterns may hold such spaces, so what stands around one must read as rules.
+    Names and patterns may contain such whitespace, so this is true only if the parts parse as rules.
     """
     if word.isascii():
         return False

@@ -1,6 +1,6 @@
-"""Redis's commands over the data of one shard, and the table that describes every command of the server.
+"""The Redis commands that operate on one shard's data, and the table that describes every command of the server.
 
-Importing the package fills the table with the data commands; the server's modules add their own.
+Importing this package registers the data commands. The server's modules register their own.
 """
 
 from respkv.commands import blocking, functions, hyperloglogs, scripts

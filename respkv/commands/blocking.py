@@ -1,4 +1,8 @@
-"""BLPOP and the like. Where there is nothing to be had they answer null: see `respkv.commands.core.waiting`."""
+"""The blocking list and sorted set commands, such as BLPOP.
+
+These functions never block: they return null if there is no data, and the server does the waiting
+(`respkv.commands.core.waiting`).
+"""
 
 from __future__ import annotations
 
@@ -13,8 +17,8 @@ from respkv.commands.zsets import sorted_sets
 from respkv.keyspace.db import Db
 from respkv.reply import NULL_ARRAY, Reply
 
-_MOVED: Final = (KeySpec(1, 0, 1, ("RW", "access", "delete")), KeySpec(2, 0, 1, ("RW", "insert")))
-_FRACTIONS: Final = ("6.0.0 Takes fractions of a second",)
+_MOVE_KEYS: Final = (KeySpec(1, 0, 1, ("RW", "access", "delete")), KeySpec(2, 0, 1, ("RW", "insert")))
+_TIMEOUT_HISTORY: Final = ("6.0.0 Accepts a fractional timeout",)
 
 
 # --- lists ---
@@ -37,10 +41,10 @@ def _pop_item(db: Db, args: list[bytes], *, left: bool) -> Reply:
     access="RW access delete",
     group="list",
     since="2.0.0",
-    summary="Take the first element of the first list that there is, or wait for one",
+    summary="Pop the first element of the first non-empty list, blocking if all are empty",
     complexity="O(N) for N keys",
     syntax="key... timeout:double",
-    history=_FRACTIONS,
+    history=_TIMEOUT_HISTORY,
 )
 def blpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop_item(db, args, left=True)
@@ -54,10 +58,10 @@ def blpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW access delete",
     group="list",
     since="2.0.0",
-    summary="Take the last element of the first list that there is, or wait for one",
+    summary="Pop the last element of the first non-empty list, blocking if all are empty",
     complexity="O(N) for N keys",
     syntax="key... timeout:double",
-    history=_FRACTIONS,
+    history=_TIMEOUT_HISTORY,
 )
 def brpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop_item(db, args, left=False)
@@ -70,7 +74,7 @@ def brpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="list",
     since="7.0.0",
     key_specs=(KeySpec(2, 0, 1, ("RW", "access", "delete"), counted=True),),
-    summary="Take elements from the first of several lists that there is, or wait for one",
+    summary="Pop elements from the first non-empty list, blocking if all are empty",
     complexity="O(N+M) for N keys and M elements returned",
     syntax="timeout:double numkeys:integer key... (where: LEFT | RIGHT) [COUNT count:integer]",
 )
@@ -84,10 +88,10 @@ def blmpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     arity=6,
     flags="write denyoom noscript blocking",
     keys=(1, 2, 1),
-    key_specs=_MOVED,
+    key_specs=_MOVE_KEYS,
     group="list",
     since="6.2.0",
-    summary="Move an element from one list to another, or wait for one",
+    summary="Move an element between lists, blocking if the source is empty",
     syntax="source:key#0 destination:key#1 (wherefrom: LEFT | RIGHT) (whereto: LEFT | RIGHT) timeout:double",
 )
 def blmove(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -101,12 +105,12 @@ def blmove(db: Db, args: list[bytes], ctx: Context) -> Reply:
     arity=4,
     flags="write denyoom noscript blocking",
     keys=(1, 2, 1),
-    key_specs=_MOVED,
+    key_specs=_MOVE_KEYS,
     group="list",
     since="2.2.0",
-    summary="Move the last element of a list to the beginning of another, or wait for one",
+    summary="Move the last element of a list to the head of another, blocking if the source is empty",
     syntax="source:key#0 destination:key#1 timeout:double",
-    history=_FRACTIONS,
+    history=_TIMEOUT_HISTORY,
     deprecated="6.2.0 `BLMOVE` with `RIGHT` and `LEFT`",
 )
 def brpoplpush(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -134,9 +138,9 @@ def _pop_member(db: Db, args: list[bytes], *, highest: bool) -> Reply:
     group="sorted-set",
     since="5.0.0",
     complexity="O(log(N)) for N members",
-    summary="Take the member with the lowest score of the first sorted set that there is, or wait for one",
+    summary="Pop the lowest-scoring member of the first non-empty sorted set, blocking if all are empty",
     syntax="key... timeout:double",
-    history=_FRACTIONS,
+    history=_TIMEOUT_HISTORY,
 )
 def bzpopmin(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop_member(db, args, highest=False)
@@ -151,9 +155,9 @@ def bzpopmin(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="sorted-set",
     since="5.0.0",
     complexity="O(log(N)) for N members",
-    summary="Take the member with the highest score of the first sorted set that there is, or wait for one",
+    summary="Pop the highest-scoring member of the first non-empty sorted set, blocking if all are empty",
     syntax="key... timeout:double",
-    history=_FRACTIONS,
+    history=_TIMEOUT_HISTORY,
 )
 def bzpopmax(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop_member(db, args, highest=True)
@@ -166,7 +170,7 @@ def bzpopmax(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="sorted-set",
     since="7.0.0",
     key_specs=(KeySpec(2, 0, 1, ("RW", "access", "delete"), counted=True),),
-    summary="Take members from the first of several sorted sets that there is, or wait for one",
+    summary="Pop members from the first non-empty sorted set, blocking if all are empty",
     complexity="O(K) + O(M*log(N)) for K keys and M of N members",
     syntax="timeout:double numkeys:integer key... (where: MIN | MAX) [COUNT count:integer]",
 )

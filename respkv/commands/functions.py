@@ -1,4 +1,4 @@
-"""FUNCTION and FCALL: libraries of Lua functions, which every shard keeps. `ctx.scripts` runs them."""
+"""FUNCTION and FCALL. Every shard stores all function libraries, and `ctx.scripts` runs them."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from respkv.scripting.header import FLAGS
 
 _FLAGS: Final = "noscript stale skip_monitor no_mandatory_keys movablekeys"
 _SYNTAX: Final = "function numkeys:integer [key...] [arg...]"
-_COMPLEXITY: Final = "That of the function"
+_COMPLEXITY: Final = "Varies by function"
 _ALL: Final = "request_policy:all_shards response_policy:all_succeeded"
 _POLICIES: Final = (b"append", b"replace", b"flush")
 
 
 def _keys(access: str) -> tuple[KeySpec, ...]:
-    return (counted_keys(2, access, "What becomes of them only the function knows"),)
+    return (counted_keys(2, access, "The function determines how the keys are accessed"),)
 
 
 def _call(db: Db, args: list[bytes], ctx: Context, *, reads: bool) -> Reply:
@@ -58,7 +58,7 @@ def fcall(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key_specs=_keys("RO access"),
     group="scripting",
     since="7.0.0",
-    summary="Call a function that only reads",
+    summary="Call a read-only function",
     complexity=_COMPLEXITY,
     syntax=_SYNTAX,
 )
@@ -72,8 +72,8 @@ def fcall_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="scripting",
     group_category=False,
     since="7.0.0",
-    summary="Keep libraries of functions",
-    complexity="That of the subcommand",
+    summary="Manage function libraries",
+    complexity="Varies by subcommand",
 )
 def function(db: Db, args: list[bytes], ctx: Context) -> Reply:
     reply: Reply = run_subcommand(db, args, ctx)
@@ -88,7 +88,7 @@ def function(db: Db, args: list[bytes], ctx: Context) -> Reply:
     since="7.0.0",
     spread=fanout.EVERYWHERE,
     tips=_ALL,
-    summary="Keep a library",
+    summary="Load a function library",
     syntax="[REPLACE] function-code",
 )
 def function_load(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -142,7 +142,7 @@ def function_flush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="noscript",
     group="scripting",
     since="7.0.0",
-    summary="All libraries as one string for FUNCTION RESTORE",
+    summary="Serialize all libraries for FUNCTION RESTORE",
     complexity="O(N) for N functions",
 )
 def function_dump(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -157,7 +157,7 @@ def function_dump(db: Db, args: list[bytes], ctx: Context) -> Reply:
     since="7.0.0",
     spread=fanout.EVERYWHERE,
     tips=_ALL,
-    summary="Keep the libraries of a FUNCTION DUMP",
+    summary="Load the libraries from a FUNCTION DUMP payload",
     complexity="O(N) for N functions",
     syntax="serialized-value [policy: FLUSH | APPEND | REPLACE]",
 )
@@ -178,7 +178,7 @@ def function_restore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="scripting",
     since="7.0.0",
     tips="nondeterministic_output_order",
-    summary="Tell which functions there are",
+    summary="List the libraries and their functions",
     complexity="O(N) for N functions",
     syntax="[LIBRARYNAME library-name-pattern] [WITHCODE]",
 )
@@ -197,12 +197,12 @@ def function_list(db: Db, args: list[bytes], ctx: Context) -> Reply:
     found = []
     for library in ctx.scripts.libraries.by_name.values():
         if matches(library.name.lower()):
-            about = {b"library_name": library.name, b"engine": b"LUA", b"functions": _described(library.functions)}
-            found.append(about | ({b"library_code": library.code} if with_code else {}))
+            details = {b"library_name": library.name, b"engine": b"LUA", b"functions": _describe(library.functions)}
+            found.append(details | ({b"library_code": library.code} if with_code else {}))
     return found
 
 
-def _described(functions: dict[bytes, Any]) -> list[dict[bytes, Reply]]:
+def _describe(functions: dict[bytes, Any]) -> list[dict[bytes, Reply]]:
     return [
         {
             b"name": each.name,
@@ -220,7 +220,7 @@ def _described(functions: dict[bytes, Any]) -> list[dict[bytes, Reply]]:
     group="scripting",
     since="7.0.0",
     tips="nondeterministic_output request_policy:all_shards response_policy:special",
-    summary="Tell how many functions there are, and what is running",
+    summary="Report the number of functions and the one that is running",
     spread=fanout.FUNCTION_STATS,
 )
 def function_stats(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -239,7 +239,7 @@ def function_stats(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="scripting",
     since="7.0.0",
     spread=fanout.ONE_SUCCEEDS,
-    summary="End the function that is running; nothing of it is kept",
+    summary="Abort the running function and discard its writes",
     tips="request_policy:all_shards response_policy:one_succeeded",
 )
 def function_kill(db: Db, args: list[bytes], ctx: Context) -> Reply:

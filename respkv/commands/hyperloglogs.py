@@ -1,5 +1,4 @@
-"""PFADD, PFCOUNT, PFMERGE: about how many different elements there are. Their format and the estimates are those of
-`respkv.keyspace.hyperloglog`."""
+"""The HyperLogLog commands. `respkv.keyspace.hyperloglog` implements the format and the estimator."""
 
 from __future__ import annotations
 
@@ -16,11 +15,11 @@ from respkv.keyspace.hyperloglog import BYTES_MAX, DENSE_BYTES, EMPTY, HEADER_BY
 from respkv.keyspace.values import InDoubt
 from respkv.reply import OK, Reply, Simple
 
-_PARTS_MAX: Final = 256  # to write more of them takes longer than to write all
+_PARTS_MAX: Final = 256  # writing more parts than this is slower than rewriting the value
 
 
 def _value(db: Db, key: bytes) -> bytes | None:
-    """A HyperLogLog; None if the key is absent. Raises RespError."""
+    """Returns the validated HyperLogLog at `key`, or None if the key does not exist. Raises RespError."""
     length = db.string_length(key)
     if length is None:
         return None
@@ -33,7 +32,7 @@ def _value(db: Db, key: bytes) -> bytes | None:
 
 
 def _write(db: Db, key: bytes, value: bytes | None, found: Dense | Sparse) -> None:
-    """Stores what has become of `value`: of a long one, only what is new."""
+    """Stores `found`, the updated `value`. If it is dense and has few changes, only the changed bytes are written."""
     was_dense = value is not None and hyperloglog.is_dense(value)
     if was_dense and len(found.changed) < _PARTS_MAX:
         for at in found.changed:
@@ -51,15 +50,15 @@ def _write(db: Db, key: bytes, value: bytes | None, found: Dense | Sparse) -> No
     group="hyperloglog",
     since="2.8.9",
     summary="Add elements to a HyperLogLog",
-    complexity="O(1) an element",
+    complexity="O(1) per element",
     syntax="key [element...]",
 )
 def pfadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key = args[1]
     value = _value(db, key)
     try:
-        places = map(hyperloglog.place, args[2:])
-        found = hyperloglog.raised(value or EMPTY, places, db.encodings.hyperloglog_bytes)
+        updates = map(hyperloglog.place, args[2:])
+        found = hyperloglog.raised(value or EMPTY, updates, db.encodings.hyperloglog_bytes)
     except Corrupted:
         raise errors.corrupted_hyperloglog() from None
     if value is not None and not found.changed:
@@ -77,10 +76,10 @@ def pfadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW access",
     group="hyperloglog",
     since="2.8.9",
-    summary="Tell about how many different elements were added to HyperLogLogs, in all",
-    complexity="O(1) for one key, O(N) for N of them",
+    summary="Estimate the number of distinct elements in the union of HyperLogLogs",
+    complexity="O(1) for one key, O(N) for N keys",
     syntax="key...",
-    key_notes="RW because it may change the internal representation of the key, and propagate to replicas",
+    key_notes="RW because the computed estimate is cached in the value",
 )
 def pfcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     values = [value for key in dict.fromkeys(args[1:]) if (value := _value(db, key)) is not None]
@@ -93,7 +92,7 @@ def pfcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def _count(db: Db, key: bytes, value: bytes) -> int:
-    """The estimate that `value` has, or a new one, which is kept there. Raises Corrupted."""
+    """Returns the estimate cached in `value`, or computes and caches a new one. Raises Corrupted."""
     count = hyperloglog.kept_estimate(value)
     if count is None:
         if db.batch is None:
@@ -111,8 +110,8 @@ def _count(db: Db, key: bytes, value: bytes) -> int:
     group="hyperloglog",
     since="2.8.9",
     key_specs=(KeySpec(1, 0, 1, ("RW", "access", "insert")), KeySpec(2, -1, 1, ("RO", "access"))),
-    summary="Add to a HyperLogLog all that was added to others",
-    complexity="O(N) for N of them",
+    summary="Merge HyperLogLogs into a destination key",
+    complexity="O(N) for N keys",
     syntax="destkey:key sourcekey:key#1...",
 )
 def pfmerge(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -127,7 +126,7 @@ def pfmerge(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK
 
 
-# --- for tests ---
+# --- debugging ---
 
 
 @command(
@@ -138,7 +137,7 @@ def pfmerge(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW access",
     group="hyperloglog",
     since="2.8.9",
-    summary="Look into a HyperLogLog",
+    summary="Inspect the representation of a HyperLogLog",
     complexity="N/A",
     doc_flags="syscmd",
     syntax="subcommand key",
@@ -173,20 +172,20 @@ def pfdebug(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="admin",
     group="hyperloglog",
     since="2.8.9",
-    summary="Test how HyperLogLogs are kept, and their estimates",
+    summary="Test the HyperLogLog encodings and estimator",
     complexity="N/A",
     doc_flags="syscmd",
 )
 def pfselftest(call: object) -> Reply:
-    """As Redis's, with fewer elements: the node does nothing else meanwhile."""
+    """Runs a self-test like Redis's, but with fewer elements, because it blocks the node."""
     registers = bytes(random.choices(range(64), k=hyperloglog.REGISTERS))
     if hyperloglog.registers_of(hyperloglog.pack(EMPTY[:HEADER_BYTES], registers)) != registers:
-        raise errors.generic("TESTFAILED registers are not what they were set to")
+        raise errors.generic("TESTFAILED registers changed when packed and unpacked")
     elements = [random.randbytes(8) for _ in range(1000)]
     for count in (1, 10, 100, 1000):
-        places = list(map(hyperloglog.place, elements[:count]))
+        updates = list(map(hyperloglog.place, elements[:count]))
         sparse, dense = (
-            hyperloglog.estimate(hyperloglog.registers_of(bytes(hyperloglog.raised(value, places, 3000).data)))
+            hyperloglog.estimate(hyperloglog.registers_of(bytes(hyperloglog.raised(value, updates, 3000).data)))
             for value in (EMPTY, hyperloglog.dense(EMPTY))
         )
         if sparse != dense:

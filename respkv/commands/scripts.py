@@ -1,4 +1,4 @@
-"""EVAL and SCRIPT. `ctx.scripts` runs scripts, which call commands in their turn, and keeps their texts."""
+"""EVAL and SCRIPT. `ctx.scripts` caches the scripts and runs them."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from respkv.reply import OK, Reply
 _FLAGS: Final = "noscript stale skip_monitor no_mandatory_keys movablekeys"
 _KEYS: Final = (counted_keys(2, "RW access update"),)
 _READ_KEYS: Final = (counted_keys(2, "RO access"),)
-_NOTES: Final = "What becomes of them only the script knows"
+_NOTES: Final = "The script determines how the keys are accessed"
 _SYNTAX: Final = "numkeys:integer [key...] [arg...]"
 _TIPS: Final = "request_policy:all_nodes response_policy:all_succeeded"
-_COMPLEXITY: Final = "That of the script"
+_COMPLEXITY: Final = "Varies by script"
 
 
 def _run(db: Db, args: list[bytes], ctx: Context, name_of: Callable[[bytes], bytes], *, reads: bool) -> Reply:
@@ -55,7 +55,7 @@ def eval_(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key_specs=_KEYS,
     group="scripting",
     since="2.6.0",
-    summary="Run a script that is known by its SHA-1",
+    summary="Run a cached script by its SHA-1",
     complexity=_COMPLEXITY,
     syntax="sha1 " + _SYNTAX,
 )
@@ -70,7 +70,7 @@ def evalsha(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key_specs=(replace(_READ_KEYS[0], notes=_NOTES),),
     group="scripting",
     since="7.0.0",
-    summary="Run a script that only reads",
+    summary="Run a read-only script",
     complexity=_COMPLEXITY,
     syntax="script " + _SYNTAX,
 )
@@ -85,7 +85,7 @@ def eval_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key_specs=_READ_KEYS,
     group="scripting",
     since="7.0.0",
-    summary="Run a script that is known by its SHA-1 and only reads",
+    summary="Run a cached read-only script by its SHA-1",
     complexity=_COMPLEXITY,
     syntax="sha1 " + _SYNTAX,
 )
@@ -99,8 +99,8 @@ def evalsha_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="scripting",
     group_category=False,
     since="2.6.0",
-    summary="Keep scripts, and end them",
-    complexity="That of the subcommand",
+    summary="Manage cached and running scripts",
+    complexity="Varies by subcommand",
 )
 def script(db: Db, args: list[bytes], ctx: Context) -> Reply:
     reply: Reply = run_subcommand(db, args, ctx)
@@ -114,7 +114,7 @@ def script(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="scripting",
     since="2.6.0",
     spread=fanout.EVERYWHERE,
-    summary="Keep a script for EVALSHA",
+    summary="Cache a script for EVALSHA",
     complexity="O(N) for N bytes",
     syntax="script",
     tips=_TIPS,
@@ -130,7 +130,7 @@ def script_load(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="scripting",
     since="2.6.0",
     spread=fanout.IN_ALL,
-    summary="Tell which scripts are known",
+    summary="Check which scripts are cached",
     complexity="O(N) for N scripts",
     syntax="sha1...",
     tips="request_policy:all_shards response_policy:agg_logical_and",
@@ -146,7 +146,7 @@ def script_exists(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="scripting",
     since="8.0.0",
     spread=fanout.ONE_SUCCEEDS,
-    summary="Tell the text of a script that is known by its SHA-1",
+    summary="Return the source of a cached script by its SHA-1",
     syntax="sha1",
 )
 def script_show(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -160,10 +160,10 @@ def script_show(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="scripting",
     since="2.6.0",
     spread=fanout.EVERYWHERE,
-    summary="Forget all scripts",
+    summary="Clear the script cache",
     complexity="O(N) for N scripts",
     syntax="[async: ASYNC | SYNC]@6.2.0",
-    history=("6.2.0 Takes `ASYNC` and `SYNC`",),
+    history=("6.2.0 Accepts `ASYNC` and `SYNC`",),
     tips=_TIPS,
 )
 def script_flush(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -180,7 +180,7 @@ def script_flush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="scripting",
     since="2.6.0",
     spread=fanout.ONE_SUCCEEDS,
-    summary="End the script that is running; nothing of it is kept",
+    summary="Abort the running script and discard its writes",
     tips="request_policy:all_shards response_policy:one_succeeded",
 )
 def script_kill(db: Db, args: list[bytes], ctx: Context) -> Reply:

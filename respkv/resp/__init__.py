@@ -1,1 +1,1 @@
-"""RESP, the Redis serialization protocol: bytes to commands (`parser`), replies to bytes (`encoder`). No I/O here."""
+"""Parsing and encoding of RESP, the Redis serialization protocol. This package performs no I/O."""

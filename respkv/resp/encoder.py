@@ -1,4 +1,4 @@
-"""Replies to bytes, for RESP2 and RESP3.
+"""Encodes replies as RESP2 or RESP3.
 
 | reply | RESP2 | RESP3 |
 | --- | --- | --- |
@@ -10,18 +10,18 @@
 | bool | `:1`, `:0` | `#t`, `#f` |
 | float | bulk string of its `%.17g` | `,` and its `%.17g` |
 | list | `*length`, items | the same |
-| dict | array of keys and values in turn | `%pairs`, keys and values in turn |
+| dict | array of alternating keys and values | `%pairs`, alternating keys and values |
 | set, frozenset, OrderedSet | array | `~length`, items |
-| Pairs | array of all items | array of arrays of two |
-| PairMap | array of arrays of two | `%pairs`, keys and values in turn |
+| Pairs | array of all items | array of pairs |
+| PairMap | array of pairs | `%pairs`, alternating keys and values |
 | Push | array | `>length`, items |
-| Encoded | as it is | as it is |
+| Encoded | unchanged | unchanged |
 | Verbatim | bulk string | `=length`, `txt:` and the text |
 | BigNumber | bulk string | `(` and the digits |
 | Decimal | bulk string | `,` and the digits |
 
-Every element of every reply ends with CR LF. Floats are written as Redis 7.0 does: whole ones without a point, `inf`,
-`-inf`, `nan`.
+Every element of every reply ends with CR LF. Floats are formatted as in Redis 7.0: whole numbers have no decimal
+point, and the special values are `inf`, `-inf` and `nan`.
 """
 
 from __future__ import annotations
@@ -56,19 +56,19 @@ NULL_ARRAY2: Final = b"*-1\r\n"
 CRLF: Final = b"\r\n"
 
 BULK_HEADERS: Final = tuple(b"$%d\r\n" % length for length in range(4096))
-"""`BULK_HEADERS[len(value)]`, for values shorter than 4096 bytes."""
+"""Precomputed bulk string headers, indexed by length."""
 ARRAY_HEADERS: Final = tuple(b"*%d\r\n" % length for length in range(1024))
 INTEGERS: Final = tuple(b":%d\r\n" % value for value in range(1024))
-"""`INTEGERS[value]`, for 0 <= value < 1024."""
+"""Precomputed integer replies, indexed by value."""
 
 
-_TOGETHER: Final = 1000
-_MANY: Final = 4000
+_BATCH_ITEMS: Final = 1000
+_LARGE_ITEMS: Final = 4000
 _STRINGS: Final = {bytes}
 
 
 def encode(reply: Reply, protocol: int) -> bytes:
-    """The wire form of `reply` in RESP `protocol` (2 or 3). Raises TypeError for what is not a Reply."""
+    """Encodes `reply` in RESP version `protocol` (2 or 3). Raises TypeError if it is not a Reply."""
     value: Any = reply
     kind = type(value)
     if kind is bytes:
@@ -85,8 +85,8 @@ def encode(reply: Reply, protocol: int) -> bytes:
     return parts[0] if len(parts) == 1 else b"".join(parts)
 
 
-class _Watched(list[bytes]):
-    """Calls `check` for each part that comes."""
+class _CheckedList(list[bytes]):
+    """A list that calls `check` after every `append`."""
 
     def __init__(self, check: Callable[[], None]) -> None:
         super().__init__()
@@ -98,13 +98,15 @@ class _Watched(list[bytes]):
 
 
 def encode_collection(reply: Reply, protocol: int, check: Callable[[], None]) -> Reply:
-    """The same for a reply that may have millions of items, which are gone then: `check` is called now and then. One
-    with few is left as it is."""
-    if not _has_many(reply):
+    """Encodes a reply that may have millions of items, calling `check` periodically.
+
+    A large reply is returned as `Encoded`, and the original is emptied. A small reply is returned unchanged.
+    """
+    if not _is_large(reply):
         return reply
-    parts = _Watched(check)
+    parts = _CheckedList(check)
     _write(parts, reply, protocol)
-    _empty(reply, check)
+    _clear(reply, check)
     return Encoded(b"".join(parts))
 
 
@@ -112,41 +114,41 @@ def _items_of(reply: Any) -> Any:
     return reply.items if type(reply) is OrderedSet else reply.words if type(reply) is Pairs else reply
 
 
-def _has_many(reply: Any) -> bool:
-    """Whether it has, or one of its items."""
+def _is_large(reply: Any) -> bool:
+    """Whether the reply, or a collection nested in it, has at least `_LARGE_ITEMS` items."""
     items = _items_of(reply)
     if type(items) not in (list, dict):
         return False
-    return len(items) >= _MANY or any(map(_has_many, items.values() if type(items) is dict else items))
+    return len(items) >= _LARGE_ITEMS or any(map(_is_large, items.values() if type(items) is dict else items))
 
 
-def _empty(reply: Any, check: Callable[[], None]) -> None:
-    """Removes the items some at a time: to free all of them at once takes long, too."""
+def _clear(reply: Any, check: Callable[[], None]) -> None:
+    """Empties a reply in batches, because freeing millions of items at once would block the event loop."""
     items = _items_of(reply)
     while type(items) in (list, dict) and items:
         if type(items) is dict:
-            for _ in range(min(_TOGETHER, len(items))):
-                _empty(items.popitem()[1], check)
-        elif len(items) >= _MANY:
-            del items[-_TOGETHER:]
+            for _ in range(min(_BATCH_ITEMS, len(items))):
+                _clear(items.popitem()[1], check)
+        elif len(items) >= _LARGE_ITEMS:
+            del items[-_BATCH_ITEMS:]
         else:
-            _empty(items.pop(), check)
+            _clear(items.pop(), check)
         check()
 
 
 def parts_of(replies: Iterable[bytes | LongBulk]) -> list[bytes]:
-    """The wire form of encoded replies and long ones in parts, for a transport that takes them one by one."""
+    """Flattens encoded replies and large bulk strings into chunks for the transport, without joining them."""
     parts: list[bytes] = []
     for reply in replies:
         if isinstance(reply, LongBulk):
-            _write_long_bulk(parts, reply, 2)
+            _write_large_bulk(parts, reply, 2)
         else:
             parts.append(reply)
     return parts
 
 
 def encode_commands(commands: Iterable[list[bytes]]) -> bytes:
-    """The wire form of commands as a client sends them: arrays of bulk strings."""
+    """Encodes commands as a client sends them: as arrays of bulk strings."""
     parts: list[bytes] = []
     append = parts.append
     for arguments in commands:
@@ -160,7 +162,7 @@ def encode_commands(commands: Iterable[list[bytes]]) -> bytes:
 
 
 def _write(parts: list[bytes], reply: Reply, protocol: int) -> None:
-    """Appends the wire form of `reply` in pieces, to be joined once at the end."""
+    """Appends the encoded pieces of `reply` to `parts`, which the caller joins once at the end."""
     writer = _WRITERS.get(type(reply))
     if writer is None:
         writer = next((w for kind, w in _WRITERS.items() if isinstance(reply, kind)), None)
@@ -174,7 +176,7 @@ def _write_bulk(parts: list[bytes], value: bytes, protocol: int) -> None:
     parts += (BULK_HEADERS[length] if length < 4096 else b"$%d\r\n" % length, value, CRLF)
 
 
-def _write_long_bulk(parts: list[bytes], value: LongBulk, protocol: int) -> None:
+def _write_large_bulk(parts: list[bytes], value: LongBulk, protocol: int) -> None:
     parts += (b"$%d\r\n" % value.value_bytes, *value.parts, CRLF)
 
 
@@ -198,7 +200,7 @@ def _write_bool(parts: list[bytes], value: bool, protocol: int) -> None:
 
 
 def _write_float(parts: list[bytes], value: float, protocol: int) -> None:
-    # The sign that a NaN may have means nothing.
+    # The sign of a NaN is meaningless.
     text = b"nan" if isnan(value) else b"%.17g" % value
     if protocol == 2:
         _write_bulk(parts, text, protocol)
@@ -239,7 +241,7 @@ def _write_big_number(parts: list[bytes], value: BigNumber, protocol: int) -> No
 def _write_items(parts: list[bytes], items: Iterable[Any], protocol: int) -> None:
     append = parts.append
     for item in items:
-        if type(item) is bytes:  # by far the most common, worth its own line
+        if type(item) is bytes:  # inlined because it is by far the most common type
             length = len(item)
             append(BULK_HEADERS[length] if length < 4096 else b"$%d\r\n" % length)
             append(item)
@@ -248,34 +250,34 @@ def _write_items(parts: list[bytes], items: Iterable[Any], protocol: int) -> Non
             _write(parts, item, protocol)
 
 
-def _write_many(parts: list[bytes], items: Iterable[Any], protocol: int) -> None:
-    """The same some at a time: where all of them are short strings that costs a third."""
+def _write_batched(parts: list[bytes], items: Iterable[Any], protocol: int) -> None:
+    """Encodes items in batches. A batch of only short strings costs a third of encoding them one by one."""
     items = iter(items)
-    while some := list(islice(items, _TOGETHER)):
-        if set(map(type, some)) == _STRINGS and max(map(len, some)) < len(BULK_HEADERS):
-            wire = [CRLF] * (3 * len(some))
-            wire[::3] = map(BULK_HEADERS.__getitem__, map(len, some))
-            wire[1::3] = some
+    while batch := list(islice(items, _BATCH_ITEMS)):
+        if set(map(type, batch)) == _STRINGS and max(map(len, batch)) < len(BULK_HEADERS):
+            wire = [CRLF] * (3 * len(batch))
+            wire[::3] = map(BULK_HEADERS.__getitem__, map(len, batch))
+            wire[1::3] = batch
         else:
             wire = []
-            _write_items(wire, some, protocol)
+            _write_items(wire, batch, protocol)
         parts.append(b"".join(wire))
 
 
 def _write_list(parts: list[bytes], value: list[Any], protocol: int) -> None:
     length = len(value)
     parts.append(ARRAY_HEADERS[length] if length < 1024 else b"*%d\r\n" % length)
-    (_write_items if length < _TOGETHER else _write_many)(parts, value, protocol)
+    (_write_items if length < _BATCH_ITEMS else _write_batched)(parts, value, protocol)
 
 
 def _write_set(parts: list[bytes], value: AbstractSet[Any], protocol: int) -> None:
     parts.append(b"%b%d\r\n" % (b"*" if protocol == 2 else b"~", len(value)))
-    _write_many(parts, value, protocol)
+    _write_batched(parts, value, protocol)
 
 
 def _write_ordered_set(parts: list[bytes], value: OrderedSet, protocol: int) -> None:
     parts.append(b"%b%d\r\n" % (b"*" if protocol == 2 else b"~", len(value.items)))
-    _write_many(parts, value.items, protocol)
+    _write_batched(parts, value.items, protocol)
 
 
 def _write_pairs(parts: list[bytes], value: Pairs, protocol: int) -> None:
@@ -284,13 +286,13 @@ def _write_pairs(parts: list[bytes], value: Pairs, protocol: int) -> None:
         _write_list(parts, words, protocol)
         return
     parts.append(b"*%d\r\n" % (len(words) // 2))
-    _write_many(parts, map(list, zip(words[::2], words[1::2], strict=True)), protocol)
+    _write_batched(parts, map(list, zip(words[::2], words[1::2], strict=True)), protocol)
 
 
 def _write_pair_map(parts: list[bytes], value: PairMap, protocol: int) -> None:
     parts.append(b"%b%d\r\n" % (b"*" if protocol == 2 else b"%", len(value.pairs)))
     items = map(list, value.pairs) if protocol == 2 else chain.from_iterable(value.pairs)
-    _write_many(parts, items, protocol)
+    _write_batched(parts, items, protocol)
 
 
 def _write_push(parts: list[bytes], value: Push, protocol: int) -> None:
@@ -304,12 +306,12 @@ def _write_encoded(parts: list[bytes], value: Encoded, protocol: int) -> None:
 
 def _write_dict(parts: list[bytes], value: dict[Any, Any], protocol: int) -> None:
     parts.append(b"*%d\r\n" % (2 * len(value)) if protocol == 2 else b"%%%d\r\n" % len(value))
-    _write_many(parts, chain.from_iterable(value.items()), protocol)
+    _write_batched(parts, chain.from_iterable(value.items()), protocol)
 
 
 _WRITERS: Final[dict[type, Callable[[list[bytes], Any, int], None]]] = {
     bytes: _write_bulk,
-    bool: _write_bool,  # before int, its base class, for the search of subclasses
+    bool: _write_bool,  # must precede its base class int, for the isinstance search in `_write`
     int: _write_integer,
     type(None): _write_null,
     NullArray: _write_null_array,
@@ -328,5 +330,5 @@ _WRITERS: Final[dict[type, Callable[[list[bytes], Any, int], None]]] = {
     BigNumber: _write_big_number,
     Decimal: _write_decimal,
     Encoded: _write_encoded,
-    LongBulk: _write_long_bulk,
+    LongBulk: _write_large_bulk,
 }

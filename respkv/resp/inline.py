@@ -1,8 +1,9 @@
-"""Inline commands: a line of words as a person types it into telnet, with Redis's quoting rules (`sdssplitargs`).
+"""Parses inline commands, as typed into telnet, with Redis's quoting rules (`sdssplitargs`).
 
-Words are separated by white space. `"..."` understands `\\n \\r \\t \\b \\a \\xHH` and takes any other escaped byte
-as it is; `'...'` understands `\\'` alone. A quote may open in the middle of a word, but a closing quote ends the word:
-white space or the end of the line must follow. A NUL is a byte like any other (C strings make Redis wait behind one).
+Words are separated by whitespace. `"..."` supports the escapes `\\n \\r \\t \\b \\a \\xHH` and takes any other escaped
+byte literally; `'...'` supports only `\\'`. A quote may open in the middle of a word, but a closing quote must be
+followed by whitespace or the end of the line. NUL is an ordinary byte (Redis, which uses C strings, waits for more
+input after one).
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ _plain_run = re.compile(rb"[^\"' \t\n\r]+").match
 
 
 class UnbalancedQuotesError(ValueError):
-    """A quote is not closed, or something other than white space follows the closing one."""
+    """A quote is not closed, or the closing quote is not followed by whitespace."""
 
 
 def split_words(line: bytes) -> list[bytes]:
-    """The words of `line` (without its line end), none for a blank line. Raises UnbalancedQuotesError."""
+    """Splits a line, given without its terminator, into words. Raises UnbalancedQuotesError."""
     if b'"' not in line and b"'" not in line and b"\v" not in line and b"\f" not in line:
         return line.split()
     words: list[bytes] = []
@@ -41,7 +42,7 @@ def split_words(line: bytes) -> list[bytes]:
 
 
 def _word(line: bytes, at: int) -> tuple[bytes, int]:
-    """The word that starts at `at`, and where it ends."""
+    """Returns the word that starts at offset `at`, and its end offset."""
     parts = []
     while at < len(line) and line[at] not in _WORD_END:
         if line[at] == _DOUBLE:
@@ -85,7 +86,7 @@ def _single_quoted(line: bytes, at: int) -> tuple[bytes, int]:
 
 
 def _after_quote(line: bytes, at: int) -> int:
-    """The place behind the closing quote at `at`, which must exist and end the word."""
+    """Returns the offset after the closing quote at `at`. Raises an error if it is missing or does not end the word."""
     if at >= len(line) or (at + 1 < len(line) and line[at + 1] not in _SPACE):
         raise UnbalancedQuotesError
     return at + 1

@@ -1,33 +1,34 @@
-"""The bounds of what a client may send, and the error that ends a connection which breaks the protocol."""
+"""Size limits for client requests, and the error for protocol violations."""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
 HEADER_BYTES_MAX: Final = 64 * 1024
-"""Longest header line or inline command, without its line end (Redis: PROTO_INLINE_MAX_SIZE)."""
+"""The maximum length of a header or inline command, without its terminator (Redis: PROTO_INLINE_MAX_SIZE)."""
 UNAUTHENTICATED_ARRAY_MAX: Final = 10
 UNAUTHENTICATED_BULK_BYTES_MAX: Final = 16 * 1024
 
 ARGUMENT_BYTES_MIN: Final = 6
-"""The shortest argument on the wire, `$0\\r\\n\\r\\n`: six bytes a time bound the number of arguments."""
+"""The size of the shortest encoded argument, `$0\\r\\n\\r\\n`. It bounds the number of arguments in a chunk."""
 
 
 class Limits:
-    """What one command may take at the most. All connections share one object; attributes may be set at any time.
+    """The size limits of one command. All connections share one instance, whose attributes may change at any time.
 
-    max_bulk_bytes: longest argument (`proto-max-bulk-len`).
-    max_array: most arguments of one command.
-    query_buffer_bytes: most bytes of one command on the wire, headers and all (`client-query-buffer-limit`).
-    uncritical_bytes: derived; a chunk no longer than this cannot hold a whole command that breaks a limit.
+    Attributes:
+        max_bulk_bytes: the maximum size of an argument (`proto-max-bulk-len`).
+        max_array: the maximum number of arguments.
+        query_buffer_bytes: the maximum encoded size of a command, including headers (`client-query-buffer-limit`).
+        safe_chunk_bytes: derived. A chunk up to this size cannot contain a complete command that exceeds a limit.
     """
 
-    __slots__ = ("max_array", "max_bulk_bytes", "query_buffer_bytes", "uncritical_bytes")
+    __slots__ = ("max_array", "max_bulk_bytes", "query_buffer_bytes", "safe_chunk_bytes")
 
     max_bulk_bytes: int
     max_array: int
     query_buffer_bytes: int
-    uncritical_bytes: int
+    safe_chunk_bytes: int
 
     def __init__(
         self,
@@ -42,15 +43,16 @@ class Limits:
 
     def __setattr__(self, name: str, value: Any) -> None:
         object.__setattr__(self, name, value)
-        uncritical_bytes = min(self.max_bulk_bytes, self.query_buffer_bytes, self.max_array * ARGUMENT_BYTES_MIN)
-        object.__setattr__(self, "uncritical_bytes", uncritical_bytes)
+        safe_chunk_bytes = min(self.max_bulk_bytes, self.query_buffer_bytes, self.max_array * ARGUMENT_BYTES_MIN)
+        object.__setattr__(self, "safe_chunk_bytes", safe_chunk_bytes)
 
 
 class ProtocolError(Exception):
-    """The client broke the protocol: answer `commands`, then `-ERR <text>`, then close the connection.
+    """A protocol violation. The server replies to `commands`, sends `-ERR <text>`, and closes the connection.
 
-    text: Redis's words, without `ERR`; a byte of the client's that is not UTF-8 stands in it as a surrogate escape.
-    commands: the complete commands that came before the bad frame in the same chunk.
+    Attributes:
+        text: Redis's message, without `ERR`. Client bytes that are not valid UTF-8 appear as surrogate escapes.
+        commands: the complete commands that precede the malformed frame in the same chunk.
     """
 
     def __init__(self, text: str, commands: list[list[bytes]] | None = None) -> None:

@@ -1,11 +1,10 @@
-"""The lone tier of the parser: a chunk that is one command of two to nine short arguments, no more and no less.
+"""A shortcut parser for a chunk that contains exactly one command with two to nine short arguments.
 
-That is what a client sends that waits for each reply: `GET key`, `SET key value`, `EVALSHA sha 1 key value`. It is cut
-at its line ends; the words between count only if every header says exactly what is there, as then no other reading of
-the chunk is possible. Anything else (a line end within an argument, a longer one, more or less of it) is left to the
-other tiers.
+Clients that do not pipeline send such chunks: `GET key`, `SET key value`, `EVALSHA sha 1 key value`. The chunk is split
+at each CRLF. The result is used only if every header matches the data, which rules out any other interpretation.
+Anything else (a CRLF inside an argument, a long argument, extra or missing bytes) is left to the general parsers.
 
-    *2  $<bytes> <name>  $<bytes> <key>                      and an empty word behind the last line end
+    *2  $<bytes> <name>  $<bytes> <key>                      followed by an empty word after the last CRLF
     *3  $<bytes> <name>  $<bytes> <key>  $<bytes> <value>
     *9  $<bytes> <name>  $<bytes> <key>  ...
 """
@@ -24,7 +23,7 @@ _STARS: Final = frozenset(b"*%d\r" % count for count in range(4, 10))
 
 
 def lone_command(data: bytes) -> list[bytes] | None:
-    """The arguments of the command that `data` is; None if it is none of this kind."""
+    """Returns the arguments if `data` is exactly one short command, otherwise None."""
     words = data.split(_CRLF, _WORDS_OF_THREE)
     count = len(words)
     if count == _WORDS_OF_TWO:

@@ -1,16 +1,16 @@
-"""The strict tier of the parser: any bytes in any portions, everything bounded before memory is taken. Sans-IO.
+"""The strict tier of the request parser. It accepts any bytes in any chunks, and checks limits before it allocates.
 
 A command is an array of bulk strings or an inline command (any other first byte):
 
     *<arguments>\\r\\n  then for each argument  $<bytes>\\r\\n<argument>\\r\\n      | word word "quoted word"\\r\\n
 
-Counts are decimal without leading zeros or `+`. Arrays of no arguments (`*0`, `*-1`) and blank lines say nothing. As in
-Redis (`networking.c`, whose error texts these are) the two bytes behind an argument are skipped unseen. Stricter than
-Redis: a header ends with `\\r\\n`, not with `\\r` and any byte.
+Counts are decimal without leading zeros or `+`. Empty arrays (`*0`, `*-1`) and blank lines are ignored. As in Redis
+(`networking.c`, the source of the error texts), the two bytes after an argument are skipped without a check. Unlike in
+Redis, a header ends with `\\r\\n`, not with `\\r` and any byte.
 
-Bytes wait in one growing buffer, so that an argument of any size in portions of any size is put together in linear
-time with about twice its size in memory. From `LONG_BYTES` on it is gathered in a buffer of its own, which becomes the
-argument without a copy: copying half a gigabyte would hold everybody up.
+Input accumulates in one growing buffer, so an argument is assembled in linear time and about twice its size in memory,
+however it is split. An argument of `LONG_BYTES` or more gets its own buffer, which becomes the argument without a copy:
+copying half a gigabyte would block the event loop.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ _STAR: Final = ord("*")
 _DOLLAR: Final = ord("$")
 _NO_BULK: Final = -1
 _LOGIN_COMMANDS: Final = frozenset((b"AUTH", b"HELLO"))
-_ENDLESS: Final = 1 << 62
+_UNLIMITED: Final = 1 << 62
 LONG_BYTES: Final = 1 << 20
 
 
 class StrictParser:
-    """Turns the bytes of one connection into commands. After a ProtocolError it must not be fed again.
+    """Parses the byte stream of one connection into commands. It must not be fed again after a ProtocolError.
 
-    While `authenticated` is False commands are held to the tighter limits of Redis. What follows an AUTH or HELLO in
-    the same chunk is let off, as its success is not known yet and the bytes are in memory anyway.
+    While `authenticated` is False, Redis's tighter limits apply. Commands that follow AUTH or HELLO in the same chunk
+    are exempt, because the result of the authentication is not known yet and their bytes are already in memory.
     """
 
     __slots__ = (
@@ -48,9 +48,9 @@ class StrictParser:
         "_buffer",
         "_bulk_bytes",
         "_command_bytes",
-        "_let_off",
+        "_exempt",
+        "_large",
         "_limits",
-        "_long",
         "_missing",
         "_searched",
         "authenticated",
@@ -60,32 +60,32 @@ class StrictParser:
         self.authenticated = authenticated
         self._limits = limits
         self._buffer = bytearray()
-        self._at = 0  # in the buffer: everything before is parsed
-        self._searched = 0  # in the buffer: no line end between `_at` and here
+        self._at = 0  # the buffer is parsed up to this offset
+        self._searched = 0  # there is no line terminator between `_at` and this offset
         self._arguments: list[bytes] = []  # of the incomplete command
-        self._missing = 0  # arguments to come; 0 at a boundary between commands
-        self._bulk_bytes = _NO_BULK  # length of the argument to come, once its header is read
-        self._command_bytes = 0  # of the incomplete command, parsed already
-        self._let_off = False
-        self._long: BytesIO | None = None  # the argument to come, as far as it has come, if it is long
+        self._missing = 0  # the number of arguments still expected; 0 at a command boundary
+        self._bulk_bytes = _NO_BULK  # the length of the next argument, once its header is read
+        self._command_bytes = 0  # the bytes of the incomplete command that are already parsed
+        self._exempt = False
+        self._large: BytesIO | None = None  # the received part of the next argument, if it is large
 
     @property
     def pending_bytes(self) -> int:
-        """Wire bytes that have come of a command that is not complete; 0 at a boundary."""
-        long_bytes = self._long.tell() if self._long is not None else 0
-        return self._command_bytes + long_bytes + len(self._buffer) - self._at
+        """The number of bytes received for the incomplete command; 0 at a command boundary."""
+        large_bytes = self._large.tell() if self._large is not None else 0
+        return self._command_bytes + large_bytes + len(self._buffer) - self._at
 
     @property
     def argument_bytes(self) -> int:
-        """Of these, the bytes of arguments that are complete."""
+        """The total size of the complete arguments of the incomplete command."""
         return sum(map(len, self._arguments))
 
-    def feed(self, data: bytes, commands_max: int = _ENDLESS) -> list[list[bytes]]:
-        """Takes `data` and returns the commands complete with it, `commands_max` at the most. Raises ProtocolError."""
-        self._let_off = False
-        if self._long is not None:
-            missing = self._bulk_bytes - self._long.tell()
-            self._long.write(memoryview(data)[:missing])
+    def feed(self, data: bytes, commands_max: int = _UNLIMITED) -> list[list[bytes]]:
+        """Consumes `data` and returns up to `commands_max` commands that it completes. Raises ProtocolError."""
+        self._exempt = False
+        if self._large is not None:
+            missing = self._bulk_bytes - self._large.tell()
+            self._large.write(memoryview(data)[:missing])
             data = data[missing:]
         self._buffer += data
         commands: list[list[bytes]] = []
@@ -97,7 +97,7 @@ class StrictParser:
                     break
                 if command:
                     commands.append(command)
-                    self._let_off = self._let_off or command[0].upper() in _LOGIN_COMMANDS
+                    self._exempt = self._exempt or command[0].upper() in _LOGIN_COMMANDS
         except ProtocolError as error:
             error.commands = commands
             raise
@@ -106,7 +106,7 @@ class StrictParser:
         return commands
 
     def take_rest(self) -> bytes:
-        """What is behind the last command of a `feed` that stopped at `commands_max`; it is forgotten here."""
+        """Removes and returns the unparsed bytes after a `feed` that stopped at `commands_max`."""
         rest = bytes(self._buffer)
         self._buffer.clear()
         return rest
@@ -120,7 +120,7 @@ class StrictParser:
         self._at = 0
 
     def _next_command(self) -> list[bytes] | None:
-        """The next command, an empty list for an input that says nothing, None when bytes are missing."""
+        """Returns the next command, an empty list for input that is ignored, or None if more bytes are needed."""
         if not self._missing:
             if self._at == len(self._buffer):
                 return None
@@ -135,7 +135,7 @@ class StrictParser:
         while self._missing:
             if self._bulk_bytes == _NO_BULK and not self._bulk_header():
                 return None
-            argument = self._long_argument() if self._bulk_bytes >= LONG_BYTES else self._argument()
+            argument = self._large_argument() if self._bulk_bytes >= LONG_BYTES else self._argument()
             if argument is None:
                 return None
             arguments.append(argument)
@@ -147,7 +147,7 @@ class StrictParser:
         return arguments
 
     def _argument(self) -> bytes | None:
-        """The argument of `_bulk_bytes` at `_at`, None when it is not complete with the two bytes behind it."""
+        """Returns the argument of `_bulk_bytes` at `_at`, or None if it or its terminator is incomplete."""
         start = self._at
         end = start + self._bulk_bytes
         if end + 2 > len(self._buffer):
@@ -156,20 +156,20 @@ class StrictParser:
         with memoryview(self._buffer) as view:
             return bytes(view[start:end])
 
-    def _long_argument(self) -> bytes | None:
-        """The same for a long one."""
-        long = self._long
-        if long is None:
-            long = self._long = BytesIO()
+    def _large_argument(self) -> bytes | None:
+        """Accumulates a large argument in its own buffer. Returns it once it and its terminator are complete."""
+        large = self._large
+        if large is None:
+            large = self._large = BytesIO()
             end = self._at + self._bulk_bytes
             with memoryview(self._buffer) as view:
-                self._at += long.write(view[self._at : end])
+                self._at += large.write(view[self._at : end])
             self._searched = self._at
-        if long.tell() < self._bulk_bytes or self._at + 2 > len(self._buffer):
+        if large.tell() < self._bulk_bytes or self._at + 2 > len(self._buffer):
             return None
         self._at = self._searched = self._at + 2
-        self._long = None
-        return long.getvalue()
+        self._large = None
+        return large.getvalue()
 
     def _array_header(self) -> bool:
         """Reads `*<arguments>` into `_missing`; False when the line is not complete."""
@@ -179,7 +179,7 @@ class StrictParser:
         count = _decimal(line)
         if count is None or count > self._limits.max_array:
             raise ProtocolError("Protocol error: invalid multibulk length")
-        if count > UNAUTHENTICATED_ARRAY_MAX and self._tight:
+        if count > UNAUTHENTICATED_ARRAY_MAX and self._is_restricted:
             raise ProtocolError("Protocol error: unauthenticated multibulk length")
         self._missing = max(0, count)
         return True
@@ -197,7 +197,7 @@ class StrictParser:
         count = _decimal(line)
         if count is None or not 0 <= count <= self._limits.max_bulk_bytes:
             raise ProtocolError("Protocol error: invalid bulk length")
-        if count > UNAUTHENTICATED_BULK_BYTES_MAX and self._tight:
+        if count > UNAUTHENTICATED_BULK_BYTES_MAX and self._is_restricted:
             raise ProtocolError("Protocol error: unauthenticated bulk length")
         if self._command_bytes + count + 2 > self._limits.query_buffer_bytes:
             raise ProtocolError("Protocol error: command exceeds client-query-buffer-limit")
@@ -205,11 +205,11 @@ class StrictParser:
         return True
 
     def _header(self, too_big: str) -> bytes | None:
-        """The header line at `_at` without its type byte and line end, None when it is not complete."""
+        """Returns the header at `_at` without its type byte and terminator, or None if it is incomplete."""
         buffer = self._buffer
         end = buffer.find(b"\r\n", self._searched)
         if end < 0:
-            # A \r at the very end may be half of the line end: it is looked at again and does not count yet.
+            # A trailing \r may be the first half of the terminator, so it is not counted and is searched again.
             end = len(buffer) - buffer.endswith(b"\r")
             self._searched = max(end, self._at)
             line = None
@@ -238,11 +238,11 @@ class StrictParser:
             raise ProtocolError("Protocol error: unbalanced quotes in request") from None
 
     @property
-    def _tight(self) -> bool:
-        return not self.authenticated and not self._let_off
+    def _is_restricted(self) -> bool:
+        return not self.authenticated and not self._exempt
 
     def _check_still_allowed(self) -> None:
-        """Holds a command that was let off to the tight limits when the login before it turns out to have failed."""
+        """Applies the unauthenticated limits to an exempted command if the preceding authentication has failed."""
         if self.authenticated:
             return
         if self._missing + len(self._arguments) > UNAUTHENTICATED_ARRAY_MAX:
@@ -252,7 +252,7 @@ class StrictParser:
 
 
 def _decimal(text: bytes) -> int | None:
-    """The integer written in `text` by the rules of Redis's `string2ll`, None when it is not one."""
+    """Parses an integer by the rules of Redis's `string2ll`. Returns None if `text` is not one."""
     digits = text.removeprefix(b"-")
     if not digits.isdigit() or (digits[0] == 0x30 and text != b"0"):
         return None

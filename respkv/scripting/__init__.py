@@ -1,4 +1,4 @@
-"""Lua for scripts and functions, as in Redis: an engine that knows nothing of shards, clients and time."""
+"""The Lua engine for scripts and functions. It is independent of shards, clients and the clock."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from respkv.reply import RespError
 
 
 class Ended(Exception):
-    """The server has ended a script. `reply` is for its client."""
+    """The server has aborted a script. `reply` is the error for its client."""
 
     def __init__(self, reply: RespError) -> None:
         super().__init__(reply.text)

@@ -1,6 +1,6 @@
-"""The functions of `struct` and `bit`, and the numbers of `cmsgpack`: what Lua 5.1 has no operators for.
+"""The Lua libraries `struct` and `bit`, and the number codec of `cmsgpack`, for which Lua 5.1 lacks the operators.
 
-They get Lua's values as Python has them, and raise `LuaError` with the text of the library that Redis has.
+The functions take Lua values as lupa converts them, and raise `LuaError` with the messages of Redis's libraries.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _ALIGN_MAX: Final = 8
 _FORMAT_BYTES_MAX: Final = 64 << 10  # a format is interpreted without interruption
 _ROUNDING_BIAS: Final = float(2**52 + 2**51)
 
-# --- bit: numbers of 32 bits, the results signed
+# --- bit: 32-bit operations with signed results
 
 
 def _bits(name: str, args: tuple[Any, ...], at: int) -> int:
@@ -80,7 +80,7 @@ _INTEGERS: Final = frozenset((b"b", b"B", b"h", b"H", b"l", b"L", b"T", b"i", b"
 
 
 def _fields(name: str, layout: bytes) -> Iterator[tuple[bytes, int, int, str]]:
-    """What a format asks for: option, size, greatest alignment, byte order."""
+    """Parses a struct format. Yields each field's option, size, maximum alignment and byte order."""
     if len(layout) > _FORMAT_BYTES_MAX:
         raise LuaError(f"bad argument #1 to '{name}' (format is longer than {_FORMAT_BYTES_MAX} bytes)")
     align, order = 1, "<"
@@ -104,8 +104,8 @@ def _fields(name: str, layout: bytes) -> Iterator[tuple[bytes, int, int, str]]:
         elif option in (b"<", b">"):
             order = option.decode()
         elif option != b" ":
-            shown = option.decode("utf-8", "surrogateescape")
-            raise LuaError(f"bad argument #1 to '{name}' (invalid format option '{shown}')")
+            label = option.decode("utf-8", "surrogateescape")
+            raise LuaError(f"bad argument #1 to '{name}' (invalid format option '{label}')")
 
 
 def _padding(at: int, option: bytes, size: int, align: int) -> int:
@@ -141,7 +141,7 @@ def _pack(*args: Any) -> bytes:
 def _real(layout: str, number: float) -> bytes:
     try:
         return struct.pack(layout, number)
-    except OverflowError:  # too large for a short one
+    except OverflowError:  # too large for single precision
         return struct.pack(layout, float("inf") if number > 0 else float("-inf"))
 
 
@@ -178,7 +178,7 @@ def _unpack(*args: Any) -> tuple[Any, ...]:
 
 
 def _integer(digits: bytes, *, signed: bool) -> float:
-    """Big end first; only the last eight count."""
+    """Decodes a big-endian integer from the last eight bytes of `digits`."""
     return float(int.from_bytes(digits[-8:], "big", signed=signed))
 
 
@@ -186,15 +186,15 @@ def _size(*args: Any) -> int:
     size = 0
     for option, width, align, _order in _fields("size", text_of("size", args, 0)):
         if width == 0 and option in (b"s", b"c"):
-            shown = "s" if option == b"s" else "c0"
-            raise LuaError(f"bad argument #1 to 'size' (option '{shown}' has no fixed size)")
+            label = "s" if option == b"s" else "c0"
+            raise LuaError(f"bad argument #1 to 'size' (option '{label}' has no fixed size)")
         size += _padding(size, option, width, align) + width
     return size
 
 
 STRUCT: Final[dict[bytes, Callable[..., Any]]] = {b"pack": _pack, b"unpack": _unpack, b"size": _size}
 
-# --- the numbers of cmsgpack, by their first byte
+# --- cmsgpack numbers, by type byte
 
 _FORMATS: Final = {
     0xCA: ">f", 0xCB: ">d", 0xCC: ">B", 0xCD: ">H", 0xCE: ">I", 0xCF: ">Q", 0xD0: ">b", 0xD1: ">h", 0xD2: ">i",
@@ -203,7 +203,7 @@ _FORMATS: Final = {
 
 
 def pack_number(number: float) -> bytes:
-    """The shortest form."""
+    """Encodes a number in its shortest MessagePack form."""
     if number == integer_of(number):
         whole = integer_of(number)
         for first in range(0xCC, 0xD0) if whole >= 0 else range(0xD0, 0xD4):

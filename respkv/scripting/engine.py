@@ -1,9 +1,10 @@
-"""Runs scripts in Lua 5.1 as Redis does: what they see is in `prelude.lua`, and what they call comes from the caller.
+"""Runs Lua 5.1 scripts as Redis does. `prelude.lua` defines their environment, and a `Host` executes their commands.
 
-A script ends by itself, with a reply or an error, or is ended: by its `Host`, or because what it called has failed.
-Then nothing that it has done may remain.
+A script either finishes with a reply or an error, or is aborted by its `Host` or by an internal failure of a call. The
+caller must discard all effects of an aborted script.
 
-How Python and Lua meet:
+Rules for the boundary between Python and Lua:
+
 - The only Python exception that reaches Lua is `_FAILED`; otherwise scripts could hold Python objects.
 - No allocation may fail while lupa converts values: see `respkv.scripting.memory`.
 - lupa ties a Lua object to the coroutine that passed it, and crashes if it is used or released after that coroutine
@@ -41,11 +42,11 @@ from respkv.scripting.values import (
 )
 from respkv.scripting.watchdog import Watchdog
 
-_ARGUMENTS_MAX: Final = 1_000  # of a call to Lua, whose stack has no room for 8,000; more come in tables
-_RESULTS_MAX: Final = 7_990  # of a call from Lua, for the same reason
-_SLICE_ITEMS: Final = 5_000  # read from a table at a time
+_ARGUMENTS_MAX: Final = 1_000  # per call into Lua, whose stack holds fewer than 8,000; more are passed in tables
+_RESULTS_MAX: Final = 7_990  # per call from Lua, for the same reason
+_SLICE_ITEMS: Final = 5_000  # the number of items read from a table at a time
 _EXCHANGE: Final = "local held return function(new) local old = held held = new return old end"
-"""Holds one value. Python gets a function from it on Lua's main thread, whichever coroutine has put it there."""
+"""A Lua cell for one value. Through it, Python obtains a function on Lua's main thread from any coroutine."""
 log = structlog.get_logger()
 
 _LOG_LEVELS: Final = range(4)
@@ -54,20 +55,20 @@ _RANDOM_MAX: Final = (1 << 31) - 1
 
 
 class Host(Protocol):
-    """What a script can reach. Errors that are raised here end it, except RespError."""
+    """The server's interface to a running script. Any exception other than RespError aborts the script."""
 
     def call(self, words: list[bytes]) -> Reply:
-        """Runs a command, and returns its error if there is one."""
+        """Executes a command and returns its reply, which may be an error."""
 
     def allows(self, words: list[bytes]) -> bool:
-        """Whether the script's user may run the command. Raises RespError if there is none such."""
+        """Whether the script's user may run the command. Raises RespError for an unknown command."""
 
     def check(self) -> None:
-        """Called now and then. What it raises ends the script."""
+        """Called periodically while the script runs. Any exception aborts the script."""
 
 
 class Function(NamedTuple):
-    """One of a library. `function` is for `Engine.run`; `description` may be None."""
+    """A function that a library has registered. `function` is the Lua object to pass to `Engine.run`."""
 
     name: bytes
     function: Any
@@ -76,18 +77,21 @@ class Function(NamedTuple):
 
 
 class _Failed(Exception):
-    """What Lua sees of every error of a call."""
+    """The exception that Lua sees for every failed call into Python."""
 
 
 class _CommandError(RespError):
-    """The error with which a command has answered."""
+    """An error reply that a command has returned."""
 
 
 _FAILED: Final = _Failed()
 
 
 class _Loading:
-    """While a library is loaded nothing can be called. That may take until `until`, by the clock `now`."""
+    """The host while a library is being loaded.
+
+    It rejects all calls, and aborts when the clock `now` passes `until`.
+    """
 
     def __init__(self, now: Callable[[], float], until: float) -> None:
         self._now = now
@@ -110,7 +114,7 @@ def _deny(_object: object, _name: object, _value: object = None) -> NoReturn:
 
 @cache
 def _watchdog() -> Watchdog:
-    """That of this process."""
+    """Returns the watchdog that all engines of this process share."""
     return Watchdog()
 
 
@@ -125,7 +129,7 @@ def _no_memory() -> RespError:
 
 
 def sha_of(body: bytes) -> bytes:
-    """The name of a script: 40 lower-case digits."""
+    """Returns the SHA-1 of a script as 40 lower-case hexadecimal digits."""
     return sha1(body, usedforsecurity=False).hexdigest().encode()
 
 
@@ -143,11 +147,11 @@ class Engine:
         self._host: Host
         self._is_interruptible = False  # whether Lua runs a script, as opposed to the engine's own code
         self._protocol = 2
-        self._why: tuple[bytes, bool, bool] = b"", False, False
-        """Of the last error: its text, whether it is like Lua's own, and whether a command has answered with it."""
-        self._ended: BaseException | None = None
+        self._error: tuple[bytes, bool, bool] = b"", False, False
+        """The last error: its text, whether Lua sees a plain string, and whether it is a command's reply."""
+        self._abort_cause: BaseException | None = None
         self._registered: dict[bytes, Function] | None = None  # by the library that is being loaded
-        self._seed = random.getrandbits(48)  # of math.random, which is drand48 in Redis
+        self._seed = random.getrandbits(48)  # the state of math.random, which is drand48 in Redis
         self._lua = lua51.LuaRuntime(
             encoding=None,
             unpack_returned_tuples=True,
@@ -160,7 +164,7 @@ class Engine:
         self._exchange = self._lua.execute(_EXCHANGE)
         self._watchdog = _watchdog()
         self._calls = self._load_prelude()
-        self._run, self._place = self._calls[b"run"], self._calls[b"place"]
+        self._run, self._location = self._calls[b"run"], self._calls[b"location"]
         self._memory.before_large_value = self._calls[b"watch_calls"]
 
     def _load_prelude(self) -> Any:
@@ -179,13 +183,13 @@ class Engine:
             b"version": REDIS_VERSION.encode(),
             b"version_number": major << 16 | minor << 8 | patch,
             b"tick": self._tick,
-            b"why": self._last_error,
+            b"last_error": self._last_error,
             b"exchange": self._exchange,
             b"bind": guarded(self._bind),
             b"reply_bytes_max": reply_limit.REPLY_BYTES_MAX,
             b"element_bytes": reply_limit.ELEMENT_BYTES,
             b"limit_bytes": self._memory.limit_bytes,
-            b"hand_on": guarded(self._hand_on),
+            b"call_with_table": guarded(self._call_with_table),
             b"pack_number": guarded(pack_number),
             b"unpack_number": guarded(unpack_number),
             b"register": guarded(self._register),
@@ -200,31 +204,31 @@ class Engine:
         return start(sources[0], table_from(host), _FAILED, *sources[1:])
 
     def compile(self, code: bytes) -> Any:
-        """For `run`. Raises RespError."""
-        self._ended, self._is_interruptible = None, False
-        made = self._enter(len(code), self._calls[b"compile"], code) if code[:1] != b"\x1b" else _BYTECODE
-        if made is None or made == b"not enough memory":
+        """Compiles a script into a function for `run`. Raises RespError."""
+        self._abort_cause, self._is_interruptible = None, False
+        compiled = self._enter(len(code), self._calls[b"compile"], code) if code[:1] != b"\x1b" else _BYTECODE
+        if compiled is None or compiled == b"not enough memory":
             self._recover(OutOfMemory())
-            made = b"not enough memory"
-        if type(made) is bytes:
-            raise error_of(b"ERR Error compiling script (new function): " + made)
+            compiled = b"not enough memory"
+        if type(compiled) is bytes:
+            raise error_of(b"ERR Error compiling script (new function): " + compiled)
         self._memory.note_reference()
-        return made
+        return compiled
 
     def load(self, code: bytes, limit_s: float) -> dict[bytes, Function]:
-        """The functions of a library, by lower-case name. Raises RespError."""
+        """Loads a library within `limit_s` and returns its functions by lower-case name. Raises RespError."""
         functions: dict[bytes, Function] = {}
         self._registered = functions
         self._begin(_Loading(self._now, self._now() + limit_s))
-        wrong = self._enter(len(code), self._calls[b"load"], code)
+        problem = self._enter(len(code), self._calls[b"load"], code)
         self._registered = None
-        ended = self._ended
-        if ended is not None:
-            self._recover(ended)
-            reason = b"not enough memory" if type(ended) is OutOfMemory else b"ERR FUNCTION LOAD timeout"
-            wrong = b"Error registering functions: " + reason
-        if wrong is not None:
-            raise error_of(b"ERR " + wrong)
+        cause = self._abort_cause
+        if cause is not None:
+            self._recover(cause)
+            reason = b"not enough memory" if type(cause) is OutOfMemory else b"ERR FUNCTION LOAD timeout"
+            problem = b"Error registering functions: " + reason
+        if problem is not None:
+            raise error_of(b"ERR " + problem)
         if not functions:
             raise RespError("ERR No functions registered")
         return functions
@@ -243,23 +247,23 @@ class Engine:
         self._registered[name.lower()] = Function(name, function, text, frozenset(known))
 
     def run(self, function: Any, name: bytes, keys: Sequence[bytes], args: Sequence[bytes], host: Host) -> Reply:
-        """Runs a script. An error of its own is the reply, with its `name`. Raises what `host` raises."""
+        """Runs a script and returns its reply, or its error annotated with `name`. Re-raises exceptions of `host`."""
         memory, size = self._memory, sum(map(len, keys)) + sum(map(len, args))
         needs_room = size > memory.limit_bytes >> 3 or memory.used_bytes() > memory.limit_bytes >> 1
         if needs_room:
             memory.collect()
             memory.allow_extra(3 * size)
         self._begin(host)
-        self._watchdog.turns += 1
+        self._watchdog.transitions += 1
         try:
             if len(keys) + len(args) > _ARGUMENTS_MAX:
-                found = self._enter(size, self._run_with_tables, function, keys, args)
+                result = self._enter(size, self._run_with_tables, function, keys, args)
             else:
-                found = self._enter(size, self._run, function, len(keys), *keys, *args)
+                result = self._enter(size, self._run, function, len(keys), *keys, *args)
         finally:
-            self._watchdog.turns += 1
+            self._watchdog.transitions += 1
         try:
-            return self._outcome(found, name)
+            return self._outcome(result, name)
         finally:
             if needs_room:
                 self._recover(None)
@@ -268,57 +272,60 @@ class Engine:
         return self._run(function, None, self._memory.table_from(keys), self._memory.table_from(args))
 
     def _begin(self, host: Host) -> None:
-        self._host, self._ended, self._protocol = host, None, 2
+        self._host, self._abort_cause, self._protocol = host, None, 2
         self._is_interruptible = True
 
     def _enter(self, size: int, function: Callable[..., Any], *args: Any) -> Any:
-        """Calls into the prelude with `size` bytes of arguments. The result is void if `_ended` is set afterwards."""
+        """Calls into the prelude with `size` bytes of arguments. The result is invalid if `_abort_cause` gets set."""
         try:
             self._memory.require(size)
-            found = function(*args)
+            result = function(*args)
             self._memory.require(0)
-        except (OutOfMemory, lua51.LuaError):  # the prelude only fails for lack of memory, or when a script is ended
-            self._ended = self._ended or OutOfMemory()
+        except (OutOfMemory, lua51.LuaError):  # the prelude fails only for lack of memory or on an abort
+            self._abort_cause = self._abort_cause or OutOfMemory()
             return None
-        return found
+        return result
 
-    def _recover(self, ended: BaseException | None) -> None:
-        """Prepares the runtime for the next script, after one that was `ended` or was allowed extra memory."""
+    def _recover(self, cause: BaseException | None) -> None:
+        """Resets the runtime after a script that was aborted with `cause`, or that was allowed extra memory."""
         memory = self._memory
-        self._ended, self._why = None, (b"", False, False)
+        self._abort_cause, self._error = None, (b"", False, False)
         self._is_interruptible = False
         with memory.without_ceiling():
             self._calls[b"reset"]()
         memory.collect()
         memory.allow_extra(0)
-        if type(ended) is OutOfMemory:
+        if type(cause) is OutOfMemory:
             self.is_exhausted = not memory.fits(memory.limit_bytes // 2)
 
-    def _outcome(self, found: Any, name: bytes) -> Reply:
-        """The reply of a script for which the prelude's `run` has returned `found`. Raises what has ended it."""
-        ended = self._ended
-        if ended is None:
-            return self._reply(found, name) if type(found) is tuple else reply_of(found, self._protocol)
-        self._recover(ended)
-        if type(ended) is OutOfMemory:
-            return _no_memory()
-        raise ended
+    def _outcome(self, result: Any, name: bytes) -> Reply:
+        """Converts the result of the prelude's `run` to a reply.
 
-    def _reply(self, found: tuple[Any, ...], name: bytes) -> Reply:
-        """`reply` in the prelude tells what comes. Raises `Ended` if the reply exceeds the reply size limit."""
-        kind = found[1]
+        Raises the exception that aborted the script, if any.
+        """
+        cause = self._abort_cause
+        if cause is None:
+            return self._reply(result, name) if type(result) is tuple else reply_of(result, self._protocol)
+        self._recover(cause)
+        if type(cause) is OutOfMemory:
+            return _no_memory()
+        raise cause
+
+    def _reply(self, result: tuple[Any, ...], name: bytes) -> Reply:
+        """Decodes the values that the prelude's `reply` returns. Raises `Ended` at the reply size limit."""
+        kind = result[1]
         if kind == b"too large":
             raise Ended(reply_limit.too_large())
         if kind == b"error":
-            text, is_counted, source, line = found[2:]
+            text, is_counted, source, line = result[2:]
             if source:
                 text += b" script: %b, on %b:%d." % (name, source, line)
             return error_of(text, is_counted=is_counted)
-        reply: Reply = reply_from(self._items(*found[2:]) if kind == b"more" else iter(found), self._protocol)
+        reply: Reply = reply_from(self._items(*result[2:]) if kind == b"more" else iter(result), self._protocol)
         return reply
 
     def _items(self, table: Any, count: int) -> Iterator[Any]:
-        """The first `count` items of a table. The host may suspend or end the script between two slices."""
+        """Yields the first `count` items of a table. The host may suspend or abort the script between two slices."""
         for first in range(1, count + 1, _SLICE_ITEMS):
             items = self._calls[b"slice"](table, first, min(first + _SLICE_ITEMS - 1, count))
             yield from items if type(items) is tuple else (items,)
@@ -328,33 +335,33 @@ class Engine:
     # --- called by Lua
 
     def _tick(self) -> bool:
-        """Called periodically: whether the script must end."""
-        if self._ended is None and self._is_interruptible:
-            self._watchdog.turns += 1
+        """Polls the host and the memory limit. Returns whether the script must be aborted."""
+        if self._abort_cause is None and self._is_interruptible:
+            self._watchdog.transitions += 1
             try:
                 self._memory.require(0)
                 self._host.check()
             except BaseException as error:  # noqa: BLE001 - `run` raises it, once Lua is left
-                self._ended = error
-            self._watchdog.turns += 1
-        return self._ended is not None
+                self._abort_cause = error
+            self._watchdog.transitions += 1
+        return self._abort_cause is not None
 
     def _last_error(self) -> tuple[bytes, bool, bool] | None:
-        """Why the last call raised `_FAILED`; None if the script must end."""
-        if self._ended is None:
+        """Returns why the last call raised `_FAILED`, or None if the script must be aborted."""
+        if self._abort_cause is None:
             try:
-                self._memory.require(len(self._why[0]))
+                self._memory.require(len(self._error[0]))
             except OutOfMemory:
-                self._ended = OutOfMemory()
-        return self._why if self._ended is None else None
+                self._abort_cause = OutOfMemory()
+        return self._error if self._abort_cause is None else None
 
     def _guarded(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """`function` as Lua may call it: its result fits into Lua's memory, and it raises nothing but `_FAILED`."""
+        """Wraps `function` for Lua, so that its result fits into Lua's memory and it raises only `_FAILED`."""
         memory, used_bytes = self._memory, self._memory.used_bytes
 
         def call(*args: Any) -> Any:
             try:
-                if self._ended is None:
+                if self._abort_cause is None:
                     if used_bytes() > memory.limit_bytes:
                         memory.require(0)
                     result = function(*args)
@@ -375,58 +382,60 @@ class Engine:
         self._memory.require(string_bytes(results))
 
     def _note_failure(self, error: BaseException) -> None:
-        """Keeps the reason why a call has failed: for the script if it may handle it, otherwise for `run`."""
+        """Records why a call failed: for the script if the error can be caught, otherwise for `run`."""
         if isinstance(error, RespError):
-            self._why = error_text(error), False, type(error) is _CommandError
+            self._error = error_text(error), False, type(error) is _CommandError
         elif isinstance(error, LuaError):
-            self._why = self._place_of_call() + str(error).encode("utf-8", "surrogateescape"), True, False
+            self._error = self._call_location() + str(error).encode("utf-8", "surrogateescape"), True, False
         elif isinstance(error, lua51.LuaError):
-            self._why = error_text(_no_memory()), False, False
+            self._error = error_text(_no_memory()), False, False
         elif not isinstance(error, _Failed):
-            self._ended = self._ended or error
+            self._abort_cause = self._abort_cause or error
         _release_frames(error)
 
-    def _place_of_call(self) -> bytes:
+    def _call_location(self) -> bytes:
         try:
-            place: bytes = self._place()
-        except lua51.LuaError:  # the stack is full, or the script is being ended
+            location: bytes = self._location()
+        except lua51.LuaError:  # the stack is full, or the script is being aborted
             return b""
-        return place
+        return location
 
     def _bind(self) -> Callable[..., Any]:
-        """Wraps the prelude's function in `_exchange`, which returns true and its values, or false and an error."""
+        """Wraps the Lua function in `_exchange`, which returns true and its results, or false and an error."""
         function = self._exchange()
         self._memory.note_reference()
 
         def call(*args: Any) -> Any:
-            found = function(*args)
-            if self._ended is not None:
+            result = function(*args)
+            if self._abort_cause is not None:
                 raise _Failed
             self._memory.require(0)
-            if found is True:
+            if result is True:
                 return None
-            if found[0]:
-                return found[1:] if len(found) > 2 else found[1]
-            if found[1] is _FAILED:  # of a nested call, whose reason is kept
+            if result[0]:
+                return result[1:] if len(result) > 2 else result[1]
+            if result[1] is _FAILED:  # a nested call failed, and its error is already recorded
                 raise _Failed
-            raise LuaError(found[1].decode("utf-8", "surrogateescape") if type(found[1]) is bytes else "unknown error")
+            raise LuaError(
+                result[1].decode("utf-8", "surrogateescape") if type(result[1]) is bytes else "unknown error"
+            )
 
         return self._guarded(call)
 
-    def _hand_on(self, function: Callable[..., Any], table: Any, count: int) -> Any:
-        """Calls another one of these with what is in a table."""
+    def _call_with_table(self, function: Callable[..., Any], table: Any, count: int) -> Any:
+        """Calls `function` with the first `count` items of `table` as arguments."""
         return function(*self._items(table, count))
 
-    def _answer_to(self, args: tuple[Any, ...]) -> Any:
-        """The reply to a command. Raises RespError if there is none."""
-        self._watchdog.turns += 1  # what is called may take its time
+    def _execute(self, args: tuple[Any, ...]) -> Any:
+        """Executes a command and returns its reply. Raises RespError if it cannot be executed."""
+        self._watchdog.transitions += 1  # the watchdog must not count a slow command
         try:
             return self._host.call(words_of(args))
         finally:
-            self._watchdog.turns += 1
+            self._watchdog.transitions += 1
 
     def _call(self, *args: Any) -> Any:
-        reply = self._answer_to(args)
+        reply = self._execute(args)
         kind = type(reply)
         if kind is int or kind is bytes:
             return reply
@@ -436,16 +445,16 @@ class Engine:
 
     def _pcall(self, *args: Any) -> Any:
         try:
-            return self._lua_value(self._answer_to(args))
+            return self._lua_value(self._execute(args))
         except RespError as error:
             return self._memory.table_from({b"err": error_text(error)})
 
     def _lua_value(self, reply: Reply) -> Any:
-        self._watchdog.turns += 1  # a large reply takes its time
+        self._watchdog.transitions += 1  # the watchdog must not count the conversion of a large reply
         try:
             return lua_value(self._memory, reply, self._protocol)
         finally:
-            self._watchdog.turns += 1
+            self._watchdog.transitions += 1
 
     def _acl_check_cmd(self, *args: Any) -> bool:
         return self._host.allows(words_of(args))
@@ -475,24 +484,24 @@ class Engine:
         self._protocol = int(args[0])
 
     def _set_repl(self, *args: Any) -> None:
-        """Checks its argument, and does nothing: replicas get what was written, not commands."""
+        """Validates the argument of `redis.set_repl`, which has no effect: writes are replicated, not commands."""
         if len(args) != 1:
             raise RespError("ERR redis.set_repl() requires two arguments.")
         if args[0] not in _LOG_LEVELS:
             raise RespError("ERR Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.")
 
     def _math_random(self, *args: Any) -> float:
-        least, most = 1, 1
+        low, high = 1, 1
         if len(args) > 2:
             raise LuaError("wrong number of arguments")
         if args:
-            least = integer_of(number_of("random", args, 0)) if len(args) == 2 else 1
-            most = integer_of(number_of("random", args, len(args) - 1))
-            if least > most:
+            low = integer_of(number_of("random", args, 0)) if len(args) == 2 else 1
+            high = integer_of(number_of("random", args, len(args) - 1))
+            if low > high:
                 raise LuaError(f"bad argument #{len(args)} to 'random' (interval is empty)")
         self._seed = (self._seed * 0x5DEECE66D + 0xB) & _SEED_MAX
         part = (self._seed >> 17) % _RANDOM_MAX / _RANDOM_MAX
-        return int(part * (most - least + 1)) + least if args else part
+        return int(part * (high - low + 1)) + low if args else part
 
     def _math_randomseed(self, *args: Any) -> None:
         self._seed = (integer_of(number_of("randomseed", args, 0)) << 16 | 0x330E) & _SEED_MAX

@@ -1,4 +1,4 @@
-"""The first line of a script or a library, such as `#!lua name=mylib flags=no-writes,allow-oom`."""
+"""Parses the shebang line of a script or library, such as `#!lua name=mylib flags=no-writes,allow-oom`."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ ALLOW_OOM: Final = b"allow-oom"
 NO_CLUSTER: Final = b"no-cluster"
 ALLOW_CROSS_SLOT: Final = b"allow-cross-slot-keys"
 FLAGS: Final = (NO_WRITES, ALLOW_OOM, b"allow-stale", NO_CLUSTER, ALLOW_CROSS_SLOT)
-"""In Redis's order."""
+"""The script flags, in the order in which Redis lists them."""
 
 
 _NAME: Final = re.compile(rb"[A-Za-z0-9_]+")
 
 
 def require_name(name: bytes) -> None:
-    """Raises RespError if this cannot be the name of a library or a function."""
+    """Raises RespError unless `name` is a valid library or function name."""
     if not _NAME.fullmatch(name):
         raise RespError(
             "ERR Library names can only contain letters, numbers, or underscores(_) "
@@ -28,7 +28,7 @@ def require_name(name: bytes) -> None:
 
 
 class Header(NamedTuple):
-    """`code`: what follows, the end of the line included, so that lines keep their numbers."""
+    """A parsed shebang line. `code` is the rest of the script, including the newline, which preserves line numbers."""
 
     engine: bytes
     options: list[bytes]
@@ -36,7 +36,7 @@ class Header(NamedTuple):
 
 
 def split_header(body: bytes) -> Header | None:
-    """None if there is no such line; `engine` is empty if the line has no end."""
+    """Returns the header of `body`, or None without a shebang. `engine` is empty if the line is not terminated."""
     if not body.startswith(b"#!"):
         return None
     end = body.find(b"\n")

@@ -1,4 +1,4 @@
--- cjson: makes an instance with settings of its own. `null` stands for JSON's null.
+-- The cjson library. Each instance has its own settings. `null` represents JSON's null.
 local null, function_of = ...
 
 local byte, char, find, format, gsub, lower, match, sub =
@@ -7,7 +7,7 @@ local concat, floor, next, pairs, tonumber, type = table.concat, math.floor, nex
 
 local function fail(text, ...) error(format(text, ...), 0) end
 
--- ---- decoding: each function gets the text and a position in it, and returns a value and the position behind it
+-- ---- decoding: each function takes the text and a position, and returns a value and the position after it
 
 local TOKENS = {
   ["{"] = "T_OBJ_BEGIN", ["}"] = "T_OBJ_END", ["["] = "T_ARR_BEGIN", ["]"] = "T_ARR_END", ['"'] = "T_STRING",
@@ -22,7 +22,7 @@ local decode_string, decode_value
 local function unexpected(expected, text, at)
   local found = TOKENS[sub(text, at, at)]
   if found == "T_STRING" then
-    decode_string(text, at, expected) -- it may be damaged, which is worth more
+    decode_string(text, at, expected) -- an error inside the string takes precedence
   elseif not found then
     local word = match(text, "^%a+", at)
     if WORDS[word] ~= nil then
@@ -44,7 +44,7 @@ local function utf8(code)
   return char(0xF0 + floor(code / 0x40000), 0x80 + floor(code / 0x1000) % 0x40) .. low
 end
 
--- The character of an escape \uXXXX, or of two that are a surrogate pair; nil if it is none.
+-- Decodes a \uXXXX escape or a surrogate pair to UTF-8. Returns nil if it is invalid.
 local function unicode(text, at)
   local code = tonumber(match(text, "^\\u(%x%x%x%x)", at) or "", 16)
   if not code or code < 0xD800 or code > 0xDFFF then return code and utf8(code), at + 6 end
@@ -74,7 +74,7 @@ function decode_string(text, at, expected)
   end
 end
 
--- What JSON does not have though C reads it: hexadecimal digits, leading zeros, and words.
+-- Whether the number at `at` uses syntax that C accepts but JSON does not: hexadecimal, leading zeros, inf or nan.
 local function is_invalid(text, at) return not find(text, "^-?%d", at) or find(text, "^-?0[%dxX]", at) end
 
 local function decode_number(text, at, settings)
@@ -136,12 +136,12 @@ function decode_value(text, at, depth, settings)
   end
   local word = match(text, "^%l+", at)
   if word and WORDS[word] ~= nil then return WORDS[word], at + #word end
-  local number, behind = decode_number(text, at, settings)
+  local number, after = decode_number(text, at, settings)
   if not number then unexpected("value", text, at) end
-  return number, behind
+  return number, after
 end
 
--- ---- encoding: each function appends pieces of text to `out`, which has `count`, and returns how many there are then
+-- ---- encoding: each function appends pieces to `out`, which holds `count` of them, and returns the new count
 
 local ESCAPES = {
   ['"'] = '\\"', ["\\"] = "\\\\", ["/"] = "\\/", ["\b"] = "\\b", ["\f"] = "\\f", ["\n"] = "\\n", ["\r"] = "\\r",
@@ -154,7 +154,7 @@ local function quoted(text)
   return '"' .. text .. '"'
 end
 
-local function refuse(value, why) fail("Cannot serialise %s: %s", type(value), why) end
+local function refuse(value, reason) fail("Cannot serialise %s: %s", type(value), reason) end
 
 local function number_text(number, settings)
   if number ~= number or number == 1 / 0 or number == -1 / 0 then
@@ -165,7 +165,7 @@ local function number_text(number, settings)
   return format(settings.number_format, number)
 end
 
--- The length of an array; nil for what has other keys, too.
+-- Returns the length of an array, or nil if the table must be encoded as an object.
 local function array_length(value, settings)
   local length, items = 0, 0
   for key in next, value do
@@ -234,7 +234,7 @@ end
 
 local CHOICES = {off = false, on = true, null = "null"}
 
--- What the setting `name` becomes. All scripts share them, so that a wrong one would break those of others.
+-- Validates a new value for the setting `name`. All scripts share the settings, so an invalid one would break others.
 local function choice(name, value)
   if type(value) == "boolean" then return value end
   local chosen = CHOICES[value]
@@ -244,17 +244,17 @@ local function choice(name, value)
   return chosen
 end
 
-local function integer(name, value, least, most, at)
+local function integer(name, value, minimum, maximum, at)
   local number = tonumber(value)
   if not number then fail("bad argument #%d to '%s' (number expected, got %s)", at or 1, name, type(value)) end
-  if not (number >= least and number < most + 1) then
-    fail("bad argument #1 to '%s' (expected integer between %d and %d)", name, least, most)
+  if not (number >= minimum and number < maximum + 1) then
+    fail("bad argument #1 to '%s' (expected integer between %d and %d)", name, minimum, maximum)
   end
   return floor(number)
 end
 
 local INT_MAX = 2147483647
-local INTEGERS = {encode_max_depth = INT_MAX, decode_max_depth = INT_MAX, encode_number_precision = 14} -- at the most
+local INTEGERS = {encode_max_depth = INT_MAX, decode_max_depth = INT_MAX, encode_number_precision = 14} -- maximums
 
 local function new()
   local settings = {
@@ -288,9 +288,9 @@ local function new()
   end)
   for _, name in pairs{"encode_max_depth", "decode_max_depth", "encode_number_precision", "encode_invalid_numbers",
                        "decode_invalid_numbers", "encode_keep_buffer"} do
-    local most = INTEGERS[name]
+    local maximum = INTEGERS[name]
     cjson[name] = function_of(function(value)
-      if value ~= nil then settings[name] = most and integer(name, value, 1, most) or not most and choice(name, value) end
+      if value ~= nil then settings[name] = maximum and integer(name, value, 1, maximum) or choice(name, value) end
       settings.number_format = format("%%.%dg", settings.encode_number_precision)
       return settings[name]
     end)

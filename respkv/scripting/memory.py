@@ -62,7 +62,7 @@ class Memory:
 
     @contextmanager
     def without_ceiling(self) -> Iterator[None]:
-        """No script may run meanwhile."""
+        """Lifts the allocator's ceiling. No script may run while it is lifted."""
         self._lua.set_max_memory(0)
         try:
             yield
@@ -99,7 +99,7 @@ class Memory:
         return table
 
     def note_reference(self) -> None:
-        """Python keeps one more Lua object. Leaves enough free registry slots for the arguments of a call."""
+        """Records that Python holds one more Lua object, and keeps enough registry slots free for call arguments."""
         self._spare_references -= 1
         if self._spare_references < 0:
             self._spare_references = _SPARE_REFERENCES

@@ -1,15 +1,15 @@
--- cmsgpack. `pack_number` and `unpack_number` convert doubles, and integers that are negative or long.
+-- The cmsgpack library. `pack_number` and `unpack_number` convert doubles, and negative or 64-bit integers.
 local function_of, pack_number, unpack_number = ...
 
 local byte, char, format, sub = string.byte, string.char, string.format, string.sub
 local concat, floor, next, select, type, unpack = table.concat, math.floor, next, select, type, unpack
 
-local NESTING_MAX = 16 -- what is deeper becomes nil
+local NESTING_MAX = 16 -- tables nested deeper are encoded as nil
 local function fail(text, ...) error(format(text, ...), 0) end
 
 -- ---- packing
 
--- A length: in the first byte if it is below `short`, otherwise in the 2 or 4 bytes behind it.
+-- Encodes a length: within the type byte if it is below `short`, otherwise in the following 2 or 4 bytes.
 local function head(length, short_first, short, first)
   if length < short then return char(short_first + length) end
   if length < 65536 then return char(first, floor(length / 256), length % 256) end
@@ -63,7 +63,7 @@ local function pack(value, out, level)
   end
 end
 
--- ---- unpacking: each function gets the text and a position in it, and returns a value and the position behind it
+-- ---- unpacking: each function takes the text and a position, and returns a value and the position after it
 
 local unpack_value
 
@@ -72,7 +72,7 @@ local function bytes_at(text, at, count)
   return sub(text, at, at + count - 1), at + count
 end
 
-local function length_at(text, at, count) -- of 1, 2 or 4 bytes
+local function length_at(text, at, count) -- `count` is 1, 2 or 4 bytes
   if at + count - 1 > #text then fail("Missing bytes in input.") end
   local a, b, c, d = byte(text, at, at + count - 1)
   if count == 1 then return a, at + 1 end
@@ -101,7 +101,7 @@ end
 local NUMBER_BYTES = {
   [0xCA] = 4, [0xCB] = 8, [0xCC] = 1, [0xCD] = 2, [0xCE] = 4, [0xCF] = 8, [0xD0] = 1, [0xD1] = 2, [0xD2] = 4, [0xD3] = 8,
 }
-local WITH_LENGTH = { -- how many bytes the length has, and what follows
+local WITH_LENGTH = { -- the size of the length field, and the decoder for what follows it
   [0xD9] = {1, bytes_at}, [0xDA] = {2, bytes_at}, [0xDB] = {4, bytes_at},
   [0xDC] = {2, array_at}, [0xDD] = {4, array_at}, [0xDE] = {2, map_at}, [0xDF] = {4, map_at},
 }
@@ -118,16 +118,16 @@ function unpack_value(text, at)
   if first == 0xC2 or first == 0xC3 then return first == 0xC3, at + 1 end
   if first >= 0xCC and first <= 0xCE then return length_at(text, at + 1, NUMBER_BYTES[first]) end
   if NUMBER_BYTES[first] then
-    local digits, behind = bytes_at(text, at + 1, NUMBER_BYTES[first])
-    return unpack_number(first, digits), behind
+    local digits, after = bytes_at(text, at + 1, NUMBER_BYTES[first])
+    return unpack_number(first, digits), after
   end
   local kind = WITH_LENGTH[first]
   if not kind then fail("Bad data format in input.") end
-  local length, behind = length_at(text, at + 1, kind[1])
-  return kind[2](text, behind, length)
+  local length, after = length_at(text, at + 1, kind[1])
+  return kind[2](text, after, length)
 end
 
--- At most `limit` values behind `offset` bytes. Returns how many there are, and the position behind them, too.
+-- Decodes up to `limit` values after `offset` bytes. Returns them, their number, and the position after them.
 local function unpack_some(text, limit, offset)
   local values, count, at = {}, 0, offset + 1
   while at <= #text and count < limit do

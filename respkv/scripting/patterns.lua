@@ -1,23 +1,24 @@
--- `string.find`, `match`, `gmatch` and `gsub` that cannot hang: gets Lua's own ones, and returns those for scripts.
+-- Interruptible versions of `string.find`, `match`, `gmatch` and `gsub`, built on Lua's own.
 --
--- Lua's matching cannot be interrupted, and each `.-` in a pattern may multiply its time by the length of the text.
--- Where that may come to more than `STEPS`, the pattern is tried place by place, and `check` is called now and then,
--- which may end the script. If even one place may take so many, the matching is done here, a hundred times slower.
+-- Lua's matcher cannot be interrupted, and each `.-` in a pattern can multiply its running time by the length of the
+-- text. If a match could take more than `STEPS`, the pattern is tried one position at a time, with periodic calls to
+-- `check`, which may abort the script. If even one position could take that long, the matcher in this file is used,
+-- which is a hundred times slower.
 local string, error, setmetatable, tonumber, tostring, type, unpack, concat, floor, check = ...
 local find, match, gmatch, gsub, byte, char, sub =
   string.find, string.match, string.gmatch, string.gsub, string.byte, string.char, string.sub
 
 local STEPS = 1e8 -- about a second
-local BYTES = 1e9 -- which are compared as fast
-local PATTERN_MAX = 500 -- bytes, of those that are looked at
-local KNOWN_MAX = 1000
+local BYTES = 1e9 -- the number of bytes that can be compared in about a second
+local PATTERN_MAX = 500 -- longer patterns are not analyzed
+local CACHED_MAX = 1000
 
--- ---- how long a text may be
+-- ---- safe text lengths
 
--- For a pattern: how long a text may be for Lua's own matching, and how long if only one place is tried.
-local known, known_count = {}, 0
+-- Caches two maximum text lengths per pattern: for a whole search by Lua's matcher, and for a match at one position.
+local limits_cache, cached_count = {}, 0
 
--- `loops` multiply by the length what Lua may do, and `options` by two.
+-- Returns the longest safe text. Each of `loops` multiplies the worst case by the length, each of `options` by two.
 local function length_for(loops, options, pattern)
   local ways = STEPS / (1 + #pattern / 50) / 2 ^ options
   if ways <= 1 then return -1 end
@@ -33,20 +34,20 @@ local NEVER = {-1, -1}
 
 local function measure(pattern)
   if #pattern > PATTERN_MAX then return NEVER end
-  if known_count == KNOWN_MAX then known, known_count = {}, 0 end
+  if cached_count == CACHED_MAX then limits_cache, cached_count = {}, 0 end
   local items = gsub(gsub(gsub(pattern, "%%b..", "*"), "%%%d", "*"), "%%.", "x")
   items = gsub(items, "%[%^?%]?[^%]]*%]", "x")
   local _, loops = gsub(items, "[*+%-]", "")
   local _, options = gsub(items, "%?", "")
   local starts = byte(pattern) == 94 and 0 or 1
   local limits = {length_for(loops + starts, options, pattern), length_for(loops, options, pattern)}
-  known[pattern], known_count = limits, known_count + 1
+  limits_cache[pattern], cached_count = limits, cached_count + 1
   return limits
 end
 
 -- ---- matching
 
-local sets, set_count = {}, 0 -- by class, such as `%a` or `[^x]`: which bytes are in it, as far as somebody has asked
+local sets, set_count = {}, 0 -- a lazily filled membership table for each class, such as `%a` or `[^x]`
 
 local function set_of(class)
   local set = sets[class]
@@ -56,13 +57,13 @@ local function set_of(class)
       if c then t[c] = is_in end
       return is_in
     end})
-    if set_count == KNOWN_MAX then sets, set_count = {}, 0 end
+    if set_count == CACHED_MAX then sets, set_count = {}, 0 end
     sets[class], set_count = set, set_count + 1
   end
   return set
 end
 
-local function class_end(p, at) -- of the class that begins there
+local function class_end(p, at) -- returns the end of the class that starts at `at`
   local c = byte(p, at)
   if c == 37 then
     if at == #p then error("malformed pattern (ends with '%')", 0) end
@@ -79,16 +80,16 @@ local function class_end(p, at) -- of the class that begins there
   return at
 end
 
--- The items of a pattern: {kind, class or other content}. Kinds are `(`, `)`, `$`, `b`, `f`, a digit for what was
--- captured, and how often a class may come: `1`, `?`, `*`, `+`, `-`.
+-- Parses a pattern into items {kind, class or other content}. The kinds are `(`, `)`, `$`, `b`, `f`, `%` for a back
+-- reference, and the quantifiers of a class: `1`, `?`, `*`, `+`, `-`.
 local function parse(p)
   local items, at = {}, 1
   while at <= #p do
     local c, after = sub(p, at, at), sub(p, at + 1, at + 1)
     if c == "(" then
-      local is_place = after == ")"
-      items[#items + 1] = {"(", is_place}
-      at = at + (is_place and 2 or 1)
+      local is_position = after == ")"
+      items[#items + 1] = {"(", is_position}
+      at = at + (is_position and 2 or 1)
     elseif c == ")" then
       items[#items + 1] = {")"}
       at = at + 1
@@ -119,10 +120,10 @@ local function parse(p)
   return items
 end
 
--- Tries the pattern at one place of a text, and returns what `find` does.
+-- Returns a function that matches the pattern at one position of a text and returns the same results as `find`.
 local function matcher(p)
   local items = parse(p)
-  local s, starts, ends, level -- `ends`: -1 is an open capture, -2 a place
+  local s, starts, ends, level -- in `ends`, -1 is an open capture and -2 a position capture
 
   local function try(m, at)
     while true do
@@ -204,13 +205,13 @@ local function matcher(p)
   end
 end
 
--- ---- in place of Lua's own
+-- ---- the replacement functions
 
--- A function like `find` without options, for a pattern that is not anchored, at one place.
-local function at_place(s, p, limits)
+-- Returns a function that matches the unanchored pattern `p` at one position, with the same results as `find`.
+local function at_position(s, p, limits)
   if #s > limits[2] then return matcher(p) end
   p = "^" .. p
-  local unchecked, unchecked_max = 0, floor(limits[2] / #s) -- places that take a second at the most
+  local unchecked, unchecked_max = 0, floor(limits[2] / #s) -- this many attempts take at most a second
   return function(text, at)
     unchecked = unchecked + 1
     if unchecked >= unchecked_max then
@@ -221,19 +222,19 @@ local function at_place(s, p, limits)
   end
 end
 
-local function first_place(s, first)
+local function start_position(s, first)
   first = tonumber(first) or 1
   if first < 0 then first = #s + first + 1 end
   return first < 1 and 1 or first > #s and #s + 1 or first
 end
 
 local function is_short(s, p)
-  return type(s) ~= "string" or type(p) ~= "string" or #s <= (known[p] or measure(p))[1]
+  return type(s) ~= "string" or type(p) ~= "string" or #s <= (limits_cache[p] or measure(p))[1]
 end
 
--- `find` for a text without any marks, so much of it at a time.
+-- Searches for a literal string in chunks, calling `check` between them.
 local function find_plain(s, text, first)
-  first = first_place(s, first)
+  first = start_position(s, first)
   local step = floor(BYTES / #text) + 1
   for at = first, #s, step do
     if at > first then check() end
@@ -244,10 +245,10 @@ local function find_plain(s, text, first)
 end
 
 local function search(s, p, first)
-  first = first_place(s, first)
+  first = start_position(s, first)
   local last = #s + 1
   if byte(p) == 94 then p, last = sub(p, 2), first end
-  local try = at_place(s, p, known[p] or measure(p))
+  local try = at_position(s, p, limits_cache[p] or measure(p))
   for at = first, last do
     local found = {try(s, at)}
     if found[1] then return found end
@@ -255,7 +256,7 @@ local function search(s, p, first)
   return {}
 end
 
-local function captured(s, found) -- what `match` returns
+local function captured(s, found) -- converts the results of `find` to those of `match`
   if found[3] == nil then return found[1] and sub(s, found[1], found[2]) or nil end
   return unpack(found, 3)
 end
@@ -302,7 +303,7 @@ return {
     if type(s) == "number" then s = tostring(s) end
     if is_short(s, p) then return gmatch(s, p) end
     if byte(p) == 94 then p = "%" .. p end
-    local try, next = at_place(s, p, known[p] or measure(p)), 1
+    local try, next = at_position(s, p, limits_cache[p] or measure(p)), 1
     return function()
       for at = next, #s + 1 do
         local found = {try(s, at)}
@@ -314,16 +315,16 @@ return {
       next = #s + 2
     end
   end,
-  gsub = function(s, p, with, most)
+  gsub = function(s, p, with, count_max)
     if type(s) == "number" then s = tostring(s) end
     local kind = type(with)
     local is_possible = kind == "string" or kind == "number" or kind == "function" or kind == "table"
-    if not is_possible or is_short(s, p) then return gsub(s, p, with, most) end
-    most = tonumber(most) or #s + 1
+    if not is_possible or is_short(s, p) then return gsub(s, p, with, count_max) end
+    count_max = tonumber(count_max) or #s + 1
     local is_anchored = byte(p) == 94
     if is_anchored then p = sub(p, 2) end
-    local try, out, at, count = at_place(s, p, known[p] or measure(p)), {}, 1, 0
-    while count < most do
+    local try, out, at, count = at_position(s, p, limits_cache[p] or measure(p)), {}, 1, 0
+    while count < count_max do
       local found = {try(s, at)}
       if found[1] then
         count = count + 1

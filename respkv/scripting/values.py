@@ -1,6 +1,6 @@
-"""Values between Lua and Python: arguments of functions, and replies of commands and of scripts.
+"""Converts values between Lua and Python: function arguments, command replies and script results.
 
-A Lua string is `bytes`, a number `int` or `float`, nil `None`; tables and functions are objects of lupa's.
+A Lua string is `bytes`, a number is `int` or `float`, and nil is `None`. Tables and functions are lupa objects.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _INT_MAX: Final = (1 << 63) - 1
 
 
 class LuaError(Exception):
-    """What a function has to say against its arguments. Scripts see the text behind the place of the call."""
+    """An invalid call of a built-in function. Scripts see the message prefixed with the location of the call."""
 
 
 # --- arguments
@@ -31,7 +31,7 @@ def _type_of(args: tuple[Any, ...], at: int) -> str:
 
 
 def number_of(name: str, args: tuple[Any, ...], at: int) -> float:
-    """The number that the function `name` has got at this place. Raises LuaError."""
+    """Returns argument `at` of the function `name` as a number. Raises LuaError."""
     value = args[at] if at < len(args) else None
     if type(value) is int or type(value) is float:
         return value
@@ -44,7 +44,7 @@ def number_of(name: str, args: tuple[Any, ...], at: int) -> float:
 
 
 def text_of(name: str, args: tuple[Any, ...], at: int) -> bytes:
-    """The string that the function `name` has got at this place. Raises LuaError."""
+    """Returns argument `at` of the function `name` as a string. Raises LuaError."""
     value = args[at] if at < len(args) else None
     if type(value) is bytes:
         return value
@@ -54,7 +54,7 @@ def text_of(name: str, args: tuple[Any, ...], at: int) -> bytes:
 
 
 def integer_of(number: float) -> int:
-    """As C converts it."""
+    """Converts a number to a 64-bit integer as a C cast on x86 does: out-of-range values become the minimum."""
     try:
         whole = int(number)
     except (ValueError, OverflowError):
@@ -63,7 +63,7 @@ def integer_of(number: float) -> int:
 
 
 def words_of(args: tuple[Any, ...]) -> list[bytes]:
-    """The words of a command. Raises RespError."""
+    """Converts the arguments of `redis.call` to a command. Raises RespError."""
     for arg in args:
         if type(arg) is not bytes:
             break
@@ -101,7 +101,7 @@ def error_of(text: bytes, *, is_counted: bool = False) -> RespError:
 
 
 def lua_value(lua: Any, reply: Any, protocol: int) -> Any:
-    """A reply as scripts see it that have asked for RESP `protocol`. `lua.table_from` creates its tables."""
+    """Converts a reply for a script that uses RESP version `protocol`. `lua.table_from` creates the tables."""
     kind = type(reply)
     if kind is bytes or kind is int:
         return reply
@@ -159,7 +159,7 @@ _TYPED: Final[dict[type, Any]] = {
 
 
 def reply_of(value: Any, protocol: int) -> Reply:
-    """What a script has returned, if it is no table."""
+    """Converts a script result that is not a table to a reply."""
     kind = type(value)
     if kind is int or kind is float:
         return integer_of(value)
@@ -169,7 +169,7 @@ def reply_of(value: Any, protocol: int) -> Reply:
 
 
 def reply_from(items: Iterator[Any], protocol: int) -> Any:
-    """The next value of what `flat` in the prelude has made of tables."""
+    """Builds the next reply from `items`, the sequence into which the prelude's `flat` has serialized a table."""
     value = next(items)
     if value is not None:
         return reply_of(value, protocol)
@@ -200,5 +200,5 @@ _TABLE_KEY_BYTES_MAX: Final = 1024
 
 
 def _hashable(key: Any) -> Any:
-    """A key of a map. A table becomes its `repr`, truncated because the quoting doubles with each nested key."""
+    """Makes a map key hashable. A table becomes its `repr`, truncated because quoting doubles with each nesting."""
     return repr(key).encode()[:_TABLE_KEY_BYTES_MAX] if type(key) in (list, dict, OrderedSet) else key

@@ -1,7 +1,7 @@
-"""Ends a process that hangs in a script.
+"""Terminates the process if a script hangs.
 
-Lua polls whether a script must end, but not while one of its C functions runs. Those that can run for long are wrapped
-or replaced (`prelude.lua`, `patterns.lua`). The watchdog is the last resort for any that were overlooked.
+Lua polls whether a script must be aborted, but not while one of its C functions runs. The slow ones are wrapped or
+replaced (`prelude.lua`, `patterns.lua`). The watchdog is the last resort for any that were overlooked.
 """
 
 from __future__ import annotations
@@ -21,20 +21,22 @@ EXIT_STATUS: Final = 70
 
 
 class Watchdog:
-    """Whether a script is running, for a thread that looks now and then. It counts processor time: a process that is
-    not run at all does not hang."""
+    """A thread that exits the process when Lua runs for `HANG_S` without returning to Python.
+
+    It measures CPU time, so a process that is merely not scheduled does not count as hanging.
+    """
 
     def __init__(self) -> None:
-        self.turns = 0
-        """Scripts that have begun or ended: odd while one is running."""
+        self.transitions = 0
+        """Incremented whenever control enters or leaves Lua, so it is odd while Lua is running."""
         threading.Thread(target=self._watch, daemon=True, name="watchdog").start()
 
     def _watch(self) -> None:
         seen, since = 0, time.process_time()
         while True:
             time.sleep(LOOK_EVERY_S)
-            if self.turns != seen or not self.turns % 2:
-                seen, since = self.turns, time.process_time()
+            if self.transitions != seen or not self.transitions % 2:
+                seen, since = self.transitions, time.process_time()
             elif time.process_time() - since > HANG_S:
-                log.error("script_hangs", seconds=HANG_S, consequence="this process ends")
+                log.error("script_hangs", seconds=HANG_S, consequence="the process exits")
                 os._exit(EXIT_STATUS)

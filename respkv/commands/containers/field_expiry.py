@@ -1,6 +1,6 @@
-"""The commands of hashes about fields that expire: those of Redis 7.4 and 8.0.
+"""The hash field expiration commands of Redis 7.4 and 8.0.
 
-A field that has expired is not there for any command (`respkv.keyspace.collections.timers`).
+An expired field is invisible to all commands, even before it is removed (`respkv.keyspace.collections.timers`).
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ AT_MS_MAX: Final = (1 << 46) - 1
 """The latest time at which a field may expire."""
 _COUNT_MAX: Final = (1 << 31) - 1
 
-# What the commands answer for each field.
+# The per-field reply codes.
 _ABSENT: Final = -2
 _NO_EXPIRY: Final = -1
-_REFUSED: Final = 0
+_CONDITION_NOT_MET: Final = 0
 _DONE: Final = 1
 _DELETED: Final = 2
 
 _CONDITIONS: Final = frozenset((b"NX", b"XX", b"GT", b"LT"))
-_MANY: Final = "O(N) for N fields"
+_COMPLEXITY: Final = "O(N) for N fields"
 _FIELDS: Final = " FIELDS (fields: numfields:integer field...)"
 _CONDITION: Final = " [condition: NX | XX | GT | LT]"
 _TIMES: Final = (
@@ -41,7 +41,7 @@ _TIMES: Final = (
 
 
 def _fields(args: list[bytes]) -> list[bytes]:
-    """What is counted behind FIELDS, of a command that has nothing else behind its key. Raises RespError."""
+    """Parses `FIELDS numfields field...` directly after the key, and returns the fields. Raises RespError."""
     if args[2].upper() != b"FIELDS":
         raise errors.generic("Mandatory argument FIELDS is missing or not at the right position")
     if at_least(1, args[3], "Number of fields must be a positive integer") != len(args) - 4:
@@ -49,14 +49,17 @@ def _fields(args: list[bytes]) -> list[bytes]:
     return args[4:]
 
 
-def _counted(args: list[bytes], at: int, width: int, known: list[bytes], refusal: str) -> list[bytes]:
-    """The same of others: the number stands at this position, and `width` arguments belong to each field. `known`: what
-    an earlier FIELDS has brought."""
+def _counted(args: list[bytes], at: int, width: int, known: list[bytes], message: str) -> list[bytes]:
+    """Returns the arguments of a FIELDS clause whose count is at index `at`, with `width` arguments per field.
+
+    `known` holds the fields of an earlier FIELDS clause, which makes this one an error. Raises RespError, with
+    `message` if the count is invalid.
+    """
     if known:
         raise errors.generic("FIELDS keyword specified multiple times")
-    count = at_least(1, args[at], refusal)
+    count = at_least(1, args[at], message)
     if count > _COUNT_MAX:
-        raise errors.generic(refusal)
+        raise errors.generic(message)
     if count * width > len(args) - at - 1:
         raise errors.generic("wrong number of arguments")
     return args[at + 1 : at + 1 + count * width]
@@ -66,12 +69,12 @@ def _unknown(argument: bytes) -> RespError:
     return errors.generic(f"unknown argument: {errors.quoted(argument, len(argument))}")
 
 
-def _without_fields() -> RespError:
+def _missing_fields() -> RespError:
     return errors.generic("missing FIELDS argument")
 
 
 def _expire_at(name: str, text: bytes, unit_ms: int, base_ms: int) -> int:
-    """Raises RespError."""
+    """Parses a time in units of `unit_ms` after `base_ms`, and returns the expiry in ms. Raises RespError."""
     value = integer(text)
     if value < 0:
         raise errors.generic("invalid expire time, must be >= 0")
@@ -80,7 +83,7 @@ def _expire_at(name: str, text: bytes, unit_ms: int, base_ms: int) -> int:
     return value * unit_ms + base_ms
 
 
-# --- HEXPIRE and the like ---
+# --- setting expiries ---
 
 
 def _expire(db: Db, args: list[bytes], name: str, unit_ms: int, base_ms: int) -> Reply:
@@ -99,7 +102,7 @@ def _expire(db: Db, args: list[bytes], name: str, unit_ms: int, base_ms: int) ->
 
 
 def _names_and_condition(args: list[bytes]) -> tuple[list[bytes], bytes]:
-    """What stands behind the time, in any order. Raises RespError."""
+    """Parses the fields and the condition, which follow the time in any order. Raises RespError."""
     names: list[bytes] = []
     conditions: set[bytes] = set()
     at = 3
@@ -116,7 +119,7 @@ def _names_and_condition(args: list[bytes]) -> tuple[list[bytes], bytes]:
         else:
             raise _unknown(args[at - 1])
     if not names:
-        raise _without_fields()
+        raise _missing_fields()
     if len(conditions) > 1:
         raise errors.generic("Multiple condition flags specified")
     return names, b"".join(conditions)
@@ -132,7 +135,7 @@ def _expire_field(db: Db, value: HashValue, name: bytes, at_ms: int, condition: 
         or (condition == b"GT" and (not before_ms or at_ms <= before_ms))
         or (condition == b"LT" and before_ms and at_ms >= before_ms)
     ):
-        return _REFUSED
+        return _CONDITION_NOT_MET
     if at_ms <= db.now_ms:
         value.pop(name)
         return _DELETED
@@ -148,8 +151,8 @@ def _expire_field(db: Db, value: HashValue, name: bytes, at_ms: int, condition: 
     access="RW update",
     group="hash",
     since="7.4.0",
-    summary="Let fields of a hash expire after some seconds",
-    complexity=_MANY,
+    summary="Set a time to live for hash fields, in seconds",
+    complexity=_COMPLEXITY,
     syntax="key seconds:integer" + _CONDITION + _FIELDS,
 )
 def hexpire(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -164,8 +167,8 @@ def hexpire(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW update",
     group="hash",
     since="7.4.0",
-    summary="Let fields of a hash expire after some milliseconds",
-    complexity=_MANY,
+    summary="Set a time to live for hash fields, in milliseconds",
+    complexity=_COMPLEXITY,
     syntax="key milliseconds:integer" + _CONDITION + _FIELDS,
 )
 def hpexpire(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -180,8 +183,8 @@ def hpexpire(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW update",
     group="hash",
     since="7.4.0",
-    summary="Let fields of a hash expire at a Unix time in seconds",
-    complexity=_MANY,
+    summary="Expire hash fields at a Unix time in seconds",
+    complexity=_COMPLEXITY,
     syntax="key unix-time-seconds:unix-time" + _CONDITION + _FIELDS,
 )
 def hexpireat(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -196,8 +199,8 @@ def hexpireat(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW update",
     group="hash",
     since="7.4.0",
-    summary="Let fields of a hash expire at a Unix time in milliseconds",
-    complexity=_MANY,
+    summary="Expire hash fields at a Unix time in milliseconds",
+    complexity=_COMPLEXITY,
     syntax="key unix-time-milliseconds:unix-time" + _CONDITION + _FIELDS,
 )
 def hpexpireat(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -212,8 +215,8 @@ def hpexpireat(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW update",
     group="hash",
     since="7.4.0",
-    summary="Let fields of a hash never expire",
-    complexity=_MANY,
+    summary="Remove the expiry of hash fields",
+    complexity=_COMPLEXITY,
     syntax="key" + _FIELDS,
 )
 def hpersist(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -236,11 +239,11 @@ def _persist_field(value: HashValue, name: bytes) -> int:
     return _DONE
 
 
-# --- HTTL and the like ---
+# --- reading expiries ---
 
 
 def _times(db: Db, args: list[bytes], unit_ms: int, base_ms: int) -> Reply:
-    """When each field expires, counted from `base_ms`, in units that are rounded up."""
+    """Returns each field's expiry relative to `base_ms`, rounded up to units of `unit_ms`."""
     value = db.collection(HashValue, args[1], whole=False)
     names = _fields(args)
     found: list[int] = []
@@ -261,8 +264,8 @@ def _times(db: Db, args: list[bytes], unit_ms: int, base_ms: int) -> Reply:
     access="RO access",
     group="hash",
     since="7.4.0",
-    summary="Tell in how many seconds fields of a hash expire",
-    complexity=_MANY,
+    summary="Return the remaining time to live of hash fields, in seconds",
+    complexity=_COMPLEXITY,
     tips="nondeterministic_output",
     syntax="key" + _FIELDS,
 )
@@ -278,8 +281,8 @@ def httl(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="hash",
     since="7.4.0",
-    summary="Tell in how many milliseconds fields of a hash expire",
-    complexity=_MANY,
+    summary="Return the remaining time to live of hash fields, in milliseconds",
+    complexity=_COMPLEXITY,
     tips="nondeterministic_output",
     syntax="key" + _FIELDS,
 )
@@ -295,8 +298,8 @@ def hpttl(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="hash",
     since="7.4.0",
-    summary="Tell the Unix time in seconds at which fields of a hash expire",
-    complexity=_MANY,
+    summary="Return the expiry of hash fields as a Unix time in seconds",
+    complexity=_COMPLEXITY,
     syntax="key" + _FIELDS,
 )
 def hexpiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -311,30 +314,30 @@ def hexpiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="hash",
     since="7.4.0",
-    summary="Tell the Unix time in milliseconds at which fields of a hash expire",
-    complexity=_MANY,
+    summary="Return the expiry of hash fields as a Unix time in milliseconds",
+    complexity=_COMPLEXITY,
     syntax="key" + _FIELDS,
 )
 def hpexpiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _times(db, args, 1, db.ahead_ms)
 
 
-# --- reading and writing at the same time ---
+# --- combined reads and writes ---
 
 
 @dataclass(slots=True)
 class _Options:
-    """What stands behind the key of HGETEX and HSETEX. `expiry`: EX, PX, EXAT, PXAT, PERSIST, KEEPTTL, or none."""
+    """The options of HGETEX and HSETEX. `expiry` is EX, PX, EXAT, PXAT, PERSIST, KEEPTTL or empty."""
 
-    fields: list[bytes] = field(default_factory=list)  # of HSETEX each with its value
+    fields: list[bytes] = field(default_factory=list)  # for HSETEX, alternating fields and values
     expiry: bytes = b""
     at_ms: int = NO_EXPIRY
-    condition: bytes = b""  # of the fields: FNX or FXX
+    condition: bytes = b""  # FNX or FXX, which apply to the fields
     key_condition: bytes = b""  # NX or XX
 
 
 def _options(db: Db, name: str, args: list[bytes], other_expiry: bytes) -> _Options:
-    """`other_expiry`: PERSIST or KEEPTTL. Raises RespError."""
+    """Parses the options of HGETEX or HSETEX. `other_expiry` is PERSIST or KEEPTTL. Raises RespError."""
     found, sets = _Options(), name == "hsetex"
     units = {b"EX": (1000, db.now_ms), b"PX": (1, db.now_ms), b"EXAT": (1000, db.ahead_ms), b"PXAT": (1, db.ahead_ms)}
     at = 2
@@ -368,7 +371,7 @@ def _options(db: Db, name: str, args: list[bytes], other_expiry: bytes) -> _Opti
         else:
             raise _unknown(args[at - 1])
     if not found.fields:
-        raise _without_fields()
+        raise _missing_fields()
     return found
 
 
@@ -381,8 +384,8 @@ def _options(db: Db, name: str, args: list[bytes], other_expiry: bytes) -> _Opti
     key_notes="Writes when an expiry changes",
     group="hash",
     since="8.0.0",
-    summary="Read fields of a hash and change when they expire",
-    complexity=_MANY,
+    summary="Read hash fields and change their expiry",
+    complexity=_COMPLEXITY,
     syntax=f"key [expiration: {_TIMES} | PERSIST]" + _FIELDS,
 )
 def hgetex(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -415,8 +418,8 @@ def hgetex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW update",
     group="hash",
     since="8.0.0",
-    summary="Set fields of a hash that expire",
-    complexity=_MANY,
+    summary="Set hash fields and their expiry",
+    complexity=_COMPLEXITY,
     syntax=f"key [key-condition: NX | XX]@9.0.0 [condition: FNX | FXX] [expiration: {_TIMES} | KEEPTTL] "
     "FIELDS (fields: numfields:integer (data: field value)...)",
 )
@@ -454,7 +457,7 @@ def hsetex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="hash",
     since="8.0.0",
     summary="Read fields of a hash and delete them",
-    complexity=_MANY,
+    complexity=_COMPLEXITY,
     syntax="key" + _FIELDS,
 )
 def hgetdel(db: Db, args: list[bytes], ctx: Context) -> Reply:

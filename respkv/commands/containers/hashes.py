@@ -1,4 +1,4 @@
-"""The commands of hashes: fields with a value each."""
+"""The hash commands, except for field expiration."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from respkv.reply_limit import Meter
 
 
 def _set_all(db: Db, args: list[bytes], name: str) -> int:
-    """How many of the fields are new."""
+    """Sets the field-value pairs of HSET or HMSET, and returns the number of new fields."""
     if len(args) % 2:
         raise errors.arity(name)
     value = db.changing(HashValue, args[1], whole=False)
@@ -37,9 +37,9 @@ def _set_all(db: Db, args: list[bytes], name: str) -> int:
     group="hash",
     since="2.0.0",
     summary="Set fields of a hash",
-    complexity="O(1) a field",
+    complexity="O(1) per field",
     syntax="key (field_value: field value)...",
-    history=("4.0.0 Takes several fields",),
+    history=("4.0.0 Accepts several fields",),
 )
 def hset(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _set_all(db, args, "hset")
@@ -71,7 +71,7 @@ def hmset(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW insert",
     group="hash",
     since="2.0.0",
-    summary="Set a field of a hash unless it is there",
+    summary="Set a field of a hash unless it exists",
     syntax="key field value",
 )
 def hsetnx(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -194,7 +194,7 @@ def hlen(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO",
     group="hash",
     since="3.2.0",
-    summary="Tell how long the value of a field is",
+    summary="Return the length of a hash field's value",
     syntax="key field",
 )
 def hstrlen(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -210,7 +210,7 @@ def hstrlen(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO",
     group="hash",
     since="2.0.0",
-    summary="Tell whether a hash has a field",
+    summary="Check whether a hash has a field",
     syntax="key field",
 )
 def hexists(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -229,7 +229,7 @@ def hexists(db: Db, args: list[bytes], ctx: Context) -> Reply:
     summary="Delete fields of a hash",
     complexity="O(N) for N fields",
     syntax="key field...",
-    history=("2.4.0 Takes several fields",),
+    history=("2.4.0 Accepts several fields",),
 )
 def hdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1], whole=False)
@@ -249,7 +249,7 @@ def hdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW access update",
     group="hash",
     since="2.0.0",
-    summary="Add to an integer in a hash",
+    summary="Increment an integer in a hash",
     syntax="key field increment:integer",
 )
 def hincrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -272,7 +272,7 @@ def hincrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW access update",
     group="hash",
     since="2.6.0",
-    summary="Add to a floating-point number in a hash",
+    summary="Increment a floating-point number in a hash",
     syntax="key field increment:double",
 )
 def hincrbyfloat(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -320,8 +320,8 @@ def hrandfield(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="hash",
     since="2.8.0",
-    summary="Walk through a hash, some fields at a time",
-    complexity="O(1) for a call, O(N) to walk through N fields",
+    summary="Scan the fields of a hash with a cursor",
+    complexity="O(1) per call, O(N) to scan all N fields",
     tips="nondeterministic_output",
     syntax="key cursor:integer [MATCH pattern] [COUNT count:integer] [NOVALUES@7.4.0]",
 )

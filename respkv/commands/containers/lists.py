@@ -1,6 +1,6 @@
-"""The list commands but those that wait.
+"""The non-blocking list commands.
 
-`push`, `pop` and `move` do what their commands have in common, events included, for other commands to call.
+`push`, `pop` and `move` implement the shared logic, including keyspace events. The blocking commands use them too.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ _TARGET: Final = KeySpec(2, 0, 1, ("RW", "insert"))
 
 
 def is_left(text: bytes) -> bool:
-    """LEFT or RIGHT, the two ends of a list. Raises RespError."""
+    """Parses LEFT or RIGHT, and returns whether it is LEFT. Raises RespError."""
     found = _SIDES.get(text.upper())
     if found is None:
         raise errors.syntax()
     return found
 
 
-# --- the ends ---
+# --- push and pop ---
 
 
 def push(db: Db, key: bytes, items: list[bytes], *, left: bool) -> int:
-    """Adds `items` to one end, one after the other; how many the list has then. Raises RespError (WRONGTYPE)."""
+    """Pushes `items` one by one onto an end of a list, and returns its new length. Raises RespError (WRONGTYPE)."""
     value = db.changing(ListValue, key)
     if left:
         value.splice(0, 0, items[::-1])
@@ -48,7 +48,7 @@ def push(db: Db, key: bytes, items: list[bytes], *, left: bool) -> int:
 
 
 def pop(db: Db, key: bytes, count: int, *, left: bool) -> list[bytes] | None:
-    """Takes up to `count` items, at least one, from one end, the outermost first; None if there is no list.
+    """Pops up to `count` (at least 1) items from one end, outermost first. Returns None if the key does not exist.
 
     Raises RespError (WRONGTYPE).
     """
@@ -65,16 +65,16 @@ def pop(db: Db, key: bytes, count: int, *, left: bool) -> list[bytes] | None:
 
 
 def move(db: Db, source: bytes, target: bytes, *, from_left: bool, to_left: bool) -> bytes | None:
-    """Takes an item from one end of a list and adds it to one of another, or of the same, list; None if there is none.
+    """Moves an item from an end of `source` to an end of `target`, which may be the same list, and returns it.
 
-    Raises RespError (WRONGTYPE).
+    Returns None if `source` does not exist. Raises RespError (WRONGTYPE).
     """
     value = db.collection(ListValue, source)
     if value is None:
         return None
     last = len(value) - 1
     [item] = value.slice(0, 1) if from_left else value.slice(last, last + 1)
-    if source == target:  # it is added first: a list that is empty for a moment would lose its expiry
+    if source == target:  # push first: a list that became empty would lose its expiry
         value.splice(0 if to_left else last + 1, 0, [item])
         value.splice((0 if from_left else last) + to_left, 1, [])
         db.notify(LIST, b"lpush" if to_left else b"rpush", target)
@@ -93,10 +93,10 @@ def move(db: Db, source: bytes, target: bytes, *, from_left: bool, to_left: bool
     access="RW insert",
     group="list",
     since="1.0.0",
-    summary="Add elements to the beginning of a list",
-    complexity="O(1) an element",
+    summary="Push elements onto the head of a list",
+    complexity="O(1) per element",
     syntax="key element...",
-    history=("2.4.0 Takes several elements",),
+    history=("2.4.0 Accepts several elements",),
 )
 def lpush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return push(db, args[1], args[2:], left=True)
@@ -110,10 +110,10 @@ def lpush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW insert",
     group="list",
     since="1.0.0",
-    summary="Add elements to the end of a list",
-    complexity="O(1) an element",
+    summary="Push elements onto the tail of a list",
+    complexity="O(1) per element",
     syntax="key element...",
-    history=("2.4.0 Takes several elements",),
+    history=("2.4.0 Accepts several elements",),
 )
 def rpush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return push(db, args[1], args[2:], left=False)
@@ -127,10 +127,10 @@ def rpush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW insert",
     group="list",
     since="2.2.0",
-    summary="Add elements to the beginning of a list that exists",
-    complexity="O(1) an element",
+    summary="Push elements onto the head of an existing list",
+    complexity="O(1) per element",
     syntax="key element...",
-    history=("4.0.0 Takes several elements",),
+    history=("4.0.0 Accepts several elements",),
 )
 def lpushx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return push(db, args[1], args[2:], left=True) if db.exists(args[1]) else 0
@@ -144,10 +144,10 @@ def lpushx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW insert",
     group="list",
     since="2.2.0",
-    summary="Add elements to the end of a list that exists",
-    complexity="O(1) an element",
+    summary="Push elements onto the tail of an existing list",
+    complexity="O(1) per element",
     syntax="key element...",
-    history=("4.0.0 Takes several elements",),
+    history=("4.0.0 Accepts several elements",),
 )
 def rpushx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return push(db, args[1], args[2:], left=False) if db.exists(args[1]) else 0
@@ -174,10 +174,10 @@ def _pop(db: Db, args: list[bytes], name: str, *, left: bool) -> Reply:
     access="RW access delete",
     group="list",
     since="1.0.0",
-    summary="Take elements from the beginning of a list",
+    summary="Pop elements from the head of a list",
     complexity="O(N) for N elements returned",
     syntax="key [count:integer@6.2.0]",
-    history=("6.2.0 Takes `count`",),
+    history=("6.2.0 Accepts `count`",),
 )
 def lpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop(db, args, "lpop", left=True)
@@ -191,17 +191,17 @@ def lpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW access delete",
     group="list",
     since="1.0.0",
-    summary="Take elements from the end of a list",
+    summary="Pop elements from the tail of a list",
     complexity="O(N) for N elements returned",
     syntax="key [count:integer@6.2.0]",
-    history=("6.2.0 Takes `count`",),
+    history=("6.2.0 Accepts `count`",),
 )
 def rpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop(db, args, "rpop", left=False)
 
 
 def pop_first(db: Db, args: Sequence[bytes]) -> Reply:
-    """LMPOP from the number of its keys on: takes from the first list that there is."""
+    """Implements LMPOP, which pops from the first non-empty list. `args` starts at `numkeys`."""
     keys_count = at_least(1, args[0], "numkeys should be greater than 0")
     if keys_count + 1 >= len(args):
         raise errors.syntax()
@@ -227,7 +227,7 @@ def pop_first(db: Db, args: Sequence[bytes]) -> Reply:
     group="list",
     since="7.0.0",
     key_specs=(counted_keys(1, "RW access delete"),),
-    summary="Take elements from the first of several lists that there is",
+    summary="Pop elements from the first non-empty list",
     complexity="O(N+M) for N keys and M elements returned",
     syntax="numkeys:integer key... (where: LEFT | RIGHT) [COUNT count:integer]",
 )
@@ -258,7 +258,7 @@ def lmove(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key_specs=(_SOURCE, _TARGET),
     group="list",
     since="1.2.0",
-    summary="Move the last element of a list to the beginning of another",
+    summary="Move the last element of a list to the head of another",
     syntax="source:key#0 destination:key#1",
     deprecated="6.2.0 `LMOVE` with `RIGHT` and `LEFT`",
 )
@@ -266,12 +266,11 @@ def rpoplpush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return move(db, args[1], args[2], from_left=False, to_left=True)
 
 
-# --- positions ---
+# --- access by index ---
 
 
 def _range(start: int, stop: int, length: int) -> tuple[int, int]:
-    """The places from `start` to before the second number, of what Redis calls `start` and `stop`: both are included,
-    and negative ones count from the end."""
+    """Converts inclusive indexes, which count from the end if negative, to a half-open range within `length`."""
     start = max(0, start + length if start < 0 else start)
     end = min(length, (stop + length if stop < 0 else stop) + 1)
     return (start, end) if start < end else (0, 0)
@@ -301,8 +300,8 @@ def llen(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="list",
     since="1.0.0",
-    summary="Read a part of a list",
-    complexity="O(S+N) for N elements returned; S is the logarithm of all",
+    summary="Read a range of a list",
+    complexity="O(S+N) for N elements returned, where S is the logarithm of the length",
     syntax="key start:integer stop:integer",
 )
 def lrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -327,12 +326,12 @@ def lindex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(ListValue, args[1])
     if value is None:
         return None
-    at = _place(args[2], len(value))
+    at = _index(args[2], len(value))
     return None if at is None else value.slice(at, at + 1)[0]
 
 
-def _place(text: bytes, length: int) -> int | None:
-    """An index from the beginning; None if there is no such element. Raises RespError."""
+def _index(text: bytes, length: int) -> int | None:
+    """Parses an index, which counts from the end if negative. Returns None if out of range. Raises RespError."""
     index = integer(text)
     if index < 0:
         index += length
@@ -355,7 +354,7 @@ def lset(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(ListValue, args[1])
     if value is None:
         raise errors.no_such_key()
-    at = _place(args[2], len(value))
+    at = _index(args[2], len(value))
     if at is None:
         raise errors.generic("index out of range")
     value.splice(at, 1, [args[3]])
@@ -371,7 +370,7 @@ def lset(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW delete",
     group="list",
     since="1.0.0",
-    summary="Remove all of a list but a part",
+    summary="Keep only a range of a list",
     complexity="O(N) for N elements removed",
     syntax="key start:integer stop:integer",
 )
@@ -385,7 +384,7 @@ def ltrim(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK
 
 
-# --- elements with a value ---
+# --- access by value ---
 
 
 @command(
@@ -396,8 +395,8 @@ def ltrim(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW insert",
     group="list",
     since="2.2.0",
-    summary="Add an element before or behind another one",
-    complexity="O(N) for N elements before that",
+    summary="Insert an element before or after a pivot",
+    complexity="O(N) for N elements before the pivot",
     syntax="key (where: BEFORE | AFTER) pivot element",
 )
 def linsert(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -423,7 +422,7 @@ def linsert(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW delete",
     group="list",
     since="1.0.0",
-    summary="Remove elements that have a value",
+    summary="Remove list elements that equal a value",
     complexity="O(N+M) for N elements of which M are removed",
     syntax="key count:integer element",
 )
@@ -448,7 +447,7 @@ def lrem(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="list",
     since="6.0.6",
-    summary="Find where an element is in a list",
+    summary="Find the indexes of a value in a list",
     complexity="O(N)",
     syntax="key element [RANK rank:integer] [COUNT num-matches:integer] [MAXLEN len:integer]",
 )
@@ -465,7 +464,7 @@ def lpos(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def _lpos_options(words: Sequence[bytes]) -> tuple[int, int | None, int]:
-    """RANK, COUNT (None without), MAXLEN. Raises RespError."""
+    """Parses the options of LPOS into RANK, COUNT (None if not given) and MAXLEN. Raises RespError."""
     rank, count, length_max = 1, None, 0
     for at in range(0, len(words), 2):
         name = words[at].upper()

@@ -1,4 +1,4 @@
-"""The commands of sets."""
+"""The set commands."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ from respkv.reply import OrderedSet, Reply
     group="set",
     since="1.0.0",
     summary="Add members to a set",
-    complexity="O(1) a member",
+    complexity="O(1) per member",
     syntax="key member...",
-    history=("2.4.0 Takes several members",),
+    history=("2.4.0 Accepts several members",),
 )
 def sadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     added = sum(map(db.changing(SetValue, args[1]).put, args[2:], repeat(True)))
@@ -48,10 +48,10 @@ def sadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW delete",
     group="set",
     since="1.0.0",
-    summary="Remove members of a set",
+    summary="Remove members from a set",
     complexity="O(N) for N members",
     syntax="key member...",
-    history=("2.4.0 Takes several members",),
+    history=("2.4.0 Accepts several members",),
 )
 def srem(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(SetValue, args[1])
@@ -87,7 +87,7 @@ def smembers(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO",
     group="set",
     since="1.0.0",
-    summary="Tell whether something is a member of a set",
+    summary="Check whether a value is a member of a set",
     syntax="key member",
 )
 def sismember(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -103,7 +103,7 @@ def sismember(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="set",
     since="6.2.0",
-    summary="Tell of several things whether they are members of a set",
+    summary="Check which of several values are members of a set",
     complexity="O(N) for N members",
     syntax="key member...",
 )
@@ -137,10 +137,10 @@ def scard(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="set",
     since="1.0.0",
     summary="Remove members of a set at random, and return them",
-    complexity="O(1) without a number, else O(N) for N members",
+    complexity="O(1) without a count, otherwise O(N) for N members",
     tips="nondeterministic_output",
     syntax="key [count:integer@3.2.0]",
-    history=("3.2.0 Takes a number of members",),
+    history=("3.2.0 Accepts `count`",),
 )
 def spop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if len(args) > 3:
@@ -169,10 +169,10 @@ def spop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="set",
     since="1.0.0",
     summary="Pick members of a set at random",
-    complexity="O(1) without a number, else O(N) for N members",
+    complexity="O(1) without a count, otherwise O(N) for N members",
     tips="nondeterministic_output",
     syntax="key [count:integer@2.6.0]",
-    history=("2.6.0 Takes a number of members",),
+    history=("2.6.0 Accepts `count`",),
 )
 def srandmember(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if len(args) > 3:
@@ -188,8 +188,8 @@ def srandmember(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="set",
     since="2.8.0",
-    summary="Walk through a set, some members at a time",
-    complexity="O(1) for a call, O(N) to walk through N members",
+    summary="Scan the members of a set with a cursor",
+    complexity="O(1) per call, O(N) to scan all N members",
     tips="nondeterministic_output",
     syntax="key cursor:integer [MATCH pattern] [COUNT count:integer]",
 )
@@ -229,12 +229,12 @@ def smove(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def _sets(db: Db, keys: Iterable[bytes]) -> list[SetValue | None]:
-    """Raises RespError (WRONGTYPE)."""
+    """Returns the set at each key, or None for a missing key. Raises RespError (WRONGTYPE)."""
     return [db.collection(SetValue, key) for key in keys]
 
 
-def _common(db: Db, keys: list[bytes]) -> Iterable[bytes]:
-    """The members that all of the sets have."""
+def _intersection(db: Db, keys: list[bytes]) -> Iterable[bytes]:
+    """Yields the members of the intersection of the sets at `keys`."""
     keys = list(dict.fromkeys(keys))
     found = [value for value in _sets(db, keys) if value is not None]
     if len(found) < len(keys):
@@ -251,7 +251,7 @@ def _union(db: Db, keys: list[bytes]) -> Iterable[bytes]:
 
 
 def _difference(db: Db, keys: list[bytes]) -> Iterable[bytes]:
-    """The members of the first set that none of the others has."""
+    """Returns the members of the first set that are in none of the others."""
     first, *others = _sets(db, [keys[0], *dict.fromkeys(keys[1:])])
     members = set(() if first is None else first.fields())
     for value in others:
@@ -261,22 +261,22 @@ def _difference(db: Db, keys: list[bytes]) -> Iterable[bytes]:
     return members
 
 
-def _listed(db: Db, members: Iterable[bytes]) -> OrderedSet:
-    """The reply with these members: a few integers are in ascending order, as in Redis."""
+def _set_reply(db: Db, members: Iterable[bytes]) -> OrderedSet:
+    """Builds a set reply. As in Redis, a small set of integers is sorted in ascending order."""
     found = list(members)
     return OrderedSet(db.encodings.as_intset(found, len(found)) or found)
 
 
 def _store(db: Db, args: list[bytes], combine: Callable[[Db, list[bytes]], Iterable[bytes]], event: bytes) -> int:
-    """Makes the set under the first key what the others come to. Returns how many members that has."""
+    """Stores the result of `combine` on the source keys at the destination key, and returns its size."""
     return store(db, SetValue, event, args[1], list(combine(db, args[2:])))
 
 
 _SOURCES = KeySpec(2, -1, 1, ("RO", "access"))
 _OVERWRITES = (KeySpec(1, 0, 1, ("OW", "update")), _SOURCES)
 _ORDER = "nondeterministic_output_order"
-_COMMON_COMPLEXITY = "O(N*M) for M sets of which the smallest has N members"
-_ALL_COMPLEXITY = "O(N) for N members in all"
+_INTERSECTION_COMPLEXITY = "O(N*M) for M sets of which the smallest has N members"
+_ALL_COMPLEXITY = "O(N) for N members in total"
 
 
 @command(
@@ -287,13 +287,13 @@ _ALL_COMPLEXITY = "O(N) for N members in all"
     access="RO access",
     group="set",
     since="1.0.0",
-    summary="List what several sets have in common",
-    complexity=_COMMON_COMPLEXITY,
+    summary="Return the intersection of sets",
+    complexity=_INTERSECTION_COMPLEXITY,
     tips=_ORDER,
     syntax="key...",
 )
 def sinter(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _listed(db, _common(db, args[1:]))
+    return _set_reply(db, _intersection(db, args[1:]))
 
 
 @command(
@@ -304,12 +304,12 @@ def sinter(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="set",
     since="1.0.0",
     key_specs=(KeySpec(1, 0, 1, ("RW", "update")), _SOURCES),
-    complexity=_COMMON_COMPLEXITY,
-    summary="Store what several sets have in common",
+    complexity=_INTERSECTION_COMPLEXITY,
+    summary="Store the intersection of sets",
     syntax="destination:key key#1...",
 )
 def sinterstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _store(db, args, _common, b"sinterstore")
+    return _store(db, args, _intersection, b"sinterstore")
 
 
 @command(
@@ -319,8 +319,8 @@ def sinterstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="set",
     since="7.0.0",
     key_specs=(counted_keys(1, "RO access"),),
-    complexity=_COMMON_COMPLEXITY,
-    summary="Count what several sets have in common",
+    complexity=_INTERSECTION_COMPLEXITY,
+    summary="Count the members of the intersection of sets",
     syntax="numkeys:integer key... [LIMIT limit:integer]",
 )
 def sintercard(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -332,7 +332,7 @@ def sintercard(db: Db, args: list[bytes], ctx: Context) -> Reply:
         if args[position].upper() != b"LIMIT" or position + 1 == len(args):
             raise errors.syntax()
         limit = at_least(0, args[position + 1], "LIMIT can't be negative")
-    return sum(1 for _ in islice(_common(db, args[2 : 2 + count]), limit or None))
+    return sum(1 for _ in islice(_intersection(db, args[2 : 2 + count]), limit or None))
 
 
 @command(
@@ -343,13 +343,13 @@ def sintercard(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="set",
     since="1.0.0",
-    summary="List the members of several sets",
+    summary="Return the union of sets",
     complexity=_ALL_COMPLEXITY,
     tips=_ORDER,
     syntax="key...",
 )
 def sunion(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _listed(db, _union(db, args[1:]))
+    return _set_reply(db, _union(db, args[1:]))
 
 
 @command(
@@ -360,7 +360,7 @@ def sunion(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="set",
     since="1.0.0",
     key_specs=_OVERWRITES,
-    summary="Store the members of several sets as one",
+    summary="Store the union of sets",
     complexity=_ALL_COMPLEXITY,
     syntax="destination:key key#1...",
 )
@@ -376,13 +376,13 @@ def sunionstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="set",
     since="1.0.0",
-    summary="List what the first of several sets has alone",
+    summary="Return the members of the first set that are in none of the others",
     complexity=_ALL_COMPLEXITY,
     tips=_ORDER,
     syntax="key...",
 )
 def sdiff(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _listed(db, _difference(db, args[1:]))
+    return _set_reply(db, _difference(db, args[1:]))
 
 
 @command(
@@ -393,7 +393,7 @@ def sdiff(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="set",
     since="1.0.0",
     key_specs=_OVERWRITES,
-    summary="Store what the first of several sets has alone",
+    summary="Store the members of the first set that are in none of the others",
     complexity=_ALL_COMPLEXITY,
     syntax="destination:key key#1...",
 )

@@ -1,4 +1,4 @@
-"""What a command does with its arguments: the keys and channels among them, for ACL and COMMAND GETKEYSANDFLAGS."""
+"""Finds the keys and channels of a command and how it accesses them, for ACL and COMMAND GETKEYSANDFLAGS."""
 
 from __future__ import annotations
 
@@ -11,13 +11,14 @@ from respkv.commands.strings.conditional import CONDITIONS
 
 Access = tuple[str, ...]
 
-NOT_KEY: Final = "not_key"  # of what has a slot as keys have, but is none: shard channels
+NOT_KEY: Final = "not_key"  # marks an argument that is routed by slot but is not a key: a shard channel
 
 _READ: Final[Access] = ("RO", "access")
 _OVERWRITE: Final[Access] = ("OW", "update")
 _READ_AND_WRITE: Final[Access] = ("RW", "access", "update")
 
-# Where a command has its channels: the first and, if there is but one, the last; whether they are patterns.
+# The channel arguments of each command: the start index, the end index (None: all the rest), and whether they are
+# patterns.
 _CHANNELS: Final = {
     "publish": (1, 2, False),
     "spublish": (1, 2, False),
@@ -28,8 +29,8 @@ _CHANNELS: Final = {
 
 
 @cache
-def _lone(spec: Spec) -> tuple[tuple[int, Access]] | None:
-    """Of a command with one key at a fixed place: the answer of `keys_and_access`."""
+def _fixed_key(spec: Spec) -> tuple[tuple[int, Access]] | None:
+    """Returns the constant result of `keys_and_access` if the command has one key at a fixed index, otherwise None."""
     if len(spec.key_specs) != 1 or spec.keys_of is not None or spec.name in _VARIABLE:
         return None
     [only] = spec.key_specs
@@ -37,25 +38,27 @@ def _lone(spec: Spec) -> tuple[tuple[int, Access]] | None:
 
 
 def keys_and_access(spec: Spec, args: Sequence[bytes]) -> Sequence[tuple[int, Access]]:
-    """The position of each key among `args`, and what is done with it, as the flags of a key spec. A key at no fixed
-    place is of the last key spec."""
-    lone = _lone(spec)
-    if lone is not None:
-        return lone
+    """Returns the index of each key in `args`, with the key spec flags that describe its access.
+
+    A key without a fixed position gets the flags of the last key spec.
+    """
+    fixed = _fixed_key(spec)
+    if fixed is not None:
+        return fixed
     if spec.name in _VARIABLE:
         return [(1, _VARIABLE[spec.name](args))]
     found: list[tuple[int, Access]] = []
     for key_spec in spec.key_specs:
         if key_spec.first and NOT_KEY not in key_spec.access:
-            places = key_spec.places(args)
-            if key_spec.counted and not places:
+            positions = key_spec.positions(args)
+            if key_spec.counted and not positions:
                 return ()
-            found += [(at, key_spec.access) for at in places]
+            found += [(at, key_spec.access) for at in positions]
     if spec.keys_of is None:
         return found
     keys = spec_keys(spec, args)
     named = set(keys)
-    found = [(at, access) for at, access in found if args[at] in named]  # MIGRATE may have its keys elsewhere
+    found = [(at, access) for at, access in found if args[at] in named]  # MIGRATE's keys may be in other positions
     for key in keys[len(found) :]:
         at = next(at for at in reversed(range(len(args))) if args[at] is key or args[at] == key)
         found.append((at, spec.key_specs[-1].access))
@@ -63,8 +66,7 @@ def keys_and_access(spec: Spec, args: Sequence[bytes]) -> Sequence[tuple[int, Ac
 
 
 def _set_access(args: Sequence[bytes]) -> Access:
-    """SET reads only with GET, wherever that stands behind the value, and looks at it with IFEQ and the like (Redis:
-    setGetKeys)."""
+    """Returns SET's access flags (Redis: setGetKeys). GET reads the value, and conditions such as IFEQ inspect it."""
     words = {arg.upper() for arg in args[3:]}
     if b"GET" in words:
         return _READ_AND_WRITE
@@ -76,7 +78,7 @@ def _delex_access(args: Sequence[bytes]) -> Access:
 
 
 def _bitfield_access(args: Sequence[bytes]) -> Access:
-    """BITFIELD that is nothing but GETs, as far as it can be told, reads only (Redis: bitfieldGetKeys)."""
+    """Returns BITFIELD's access flags (Redis: bitfieldGetKeys). It is read-only if all its operations parse as GET."""
     at = 2
     while at < len(args):
         left, word = len(args) - at - 1, args[at].upper()
@@ -93,9 +95,12 @@ _VARIABLE: Final = {"set": _set_access, "delex": _delex_access, "bitfield": _bit
 
 
 def channels_of(spec: Spec, args: Sequence[bytes]) -> Iterator[tuple[int, bool]]:
-    """The position of each channel to publish or subscribe to, and whether it is a pattern. Leaving is always free."""
-    place = _CHANNELS.get(spec.name)
-    if place is not None:
-        first, end, is_pattern = place
+    """Yields the index of each channel to publish or subscribe to, and whether it is a pattern.
+
+    Unsubscribing needs no permission, so those commands yield nothing.
+    """
+    location = _CHANNELS.get(spec.name)
+    if location is not None:
+        first, end, is_pattern = location
         for at in range(first, min(end or len(args), len(args))):
             yield at, is_pattern

@@ -1,4 +1,4 @@
-"""Reading arguments as Redis reads them: strict integers, expiry times, cursors."""
+"""Parses command arguments as Redis does: integers, floats, expiry times and cursors."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ INT_MIN: Final = -(1 << 63)
 INT_MAX: Final = (1 << 63) - 1
 INT32_MAX: Final = (1 << 31) - 1
 _INT_BYTES_MAX: Final = 20
-_DOUBLE_DIGITS: Final = 300  # no number with fewer is too large
-_TIMES_CACHED: Final = 1024  # clients ask for the same ones again and again
+_DOUBLE_DIGITS: Final = 300  # a number with fewer digits cannot overflow a double
+_TIMES_CACHED: Final = 1024  # clients tend to repeat the same expiry times
 _INT32_MIN: Final = -(1 << 31)
 _UNSIGNED_MAX: Final = (1 << 64) - 1
 
 
 def integer(text: bytes) -> int:
-    """A 64-bit signed integer in its one canonical spelling: no spaces, plus, leading zeros or `-0` (string2ll).
+    """Parses a signed 64-bit integer in canonical form: no spaces, plus sign, leading zeros or `-0` (string2ll).
 
     Raises RespError (not an integer or out of range).
     """
-    if text.isdigit() and text >= b"1" and len(text) < _INT_BYTES_MAX - 1:  # nearly all that clients send
+    if text.isdigit() and text >= b"1" and len(text) < _INT_BYTES_MAX - 1:  # the common case
         return int(text)
     if len(text) <= _INT_BYTES_MAX:
         try:
@@ -39,31 +39,33 @@ def integer(text: bytes) -> int:
 
 
 def integer_else(text: bytes, refusal: str) -> int:
-    """`integer`, with a text of the command's own when it is none. Raises RespError."""
+    """Parses an integer like `integer`, but raises RespError with the command's own `refusal`."""
     try:
         return integer(text)
     except RespError:
         raise errors.generic(refusal) from None
 
 
-def at_least(least: int, text: bytes, refusal: str) -> int:
-    """An integer that is not less, with a text of the command's own for everything else. Raises RespError."""
+def at_least(minimum: int, text: bytes, refusal: str) -> int:
+    """Parses an integer that is at least `minimum`. Raises RespError with `refusal` for anything else."""
     value = integer_else(text, refusal)
-    if value < least:
+    if value < minimum:
         raise errors.generic(refusal)
     return value
 
 
 def strtod(text: bytes) -> float | None:
-    """What strtod(3) makes of all of `text`, with the spaces before it: also hexadecimal numbers, and infinity for what
-    is too large. None if it is no number."""
+    """Parses all of `text` as strtod(3) does. Returns None if it is not a number.
+
+    Leading whitespace and hexadecimal are accepted, and overflow yields infinity.
+    """
     try:
         value = float(text)
     except ValueError:
         return _hexadecimal(text)
     if text.isdigit():
         return value
-    return None if b"_" in text or text[-1:].isspace() else value  # which only Python takes
+    return None if b"_" in text or text[-1:].isspace() else value  # only Python accepts these
 
 
 def _hexadecimal(text: bytes) -> float | None:
@@ -78,7 +80,7 @@ def _hexadecimal(text: bytes) -> float | None:
 
 
 def double(text: bytes) -> float:
-    """A number that is not too large or too small for a double, or an infinity by its name.
+    """Parses a double that neither overflows nor underflows, or an explicit infinity.
 
     Raises RespError (not a valid float).
     """
@@ -91,27 +93,27 @@ def double(text: bytes) -> float:
 
 
 def _is_exact(text: bytes) -> bool:
-    """Of a text that is read as zero, infinity or NaN: whether it says one of the first two."""
+    """Whether `text`, which parsed as zero, infinity or NaN, literally denotes zero or infinity."""
     digits = text.lower().lstrip(b"+-")
     digits, exponent = (digits[2:], b"p") if digits.startswith(b"0x") else (digits, b"e")
     return digits[:1] == b"i" or not digits.partition(exponent)[0].strip(b"0.")
 
 
 def wrap64(value: int) -> int:
-    """What a signed 64-bit integer of C makes of a sum or product."""
+    """Wraps `value` to a signed 64-bit integer, as overflow does in C."""
     return ((value - INT_MIN) & _UNSIGNED_MAX) + INT_MIN
 
 
-def integer_between(text: bytes, least: int, most: int) -> int:
-    """`integer` from `least` to `most`. Raises RespError (not an integer; out of range)."""
+def integer_between(text: bytes, minimum: int, maximum: int) -> int:
+    """Parses an integer from `minimum` to `maximum`, inclusive. Raises RespError (not an integer; out of range)."""
     value = integer(text)
-    if not least <= value <= most:
-        raise errors.generic(f"value is out of range, value must between {least} and {most}")
+    if not minimum <= value <= maximum:
+        raise errors.generic(f"value is out of range, value must between {minimum} and {maximum}")
     return value
 
 
 def database(text: bytes, count: int = DATABASES_MAX) -> int:
-    """The number of a database, below `count`. Raises RespError (not an integer; out of range)."""
+    """Parses a database index below `count`. Raises RespError (not an integer; out of range)."""
     index = integer_between(text, _INT32_MIN, INT32_MAX)
     if not 0 <= index < count:
         raise errors.db_out_of_range()
@@ -119,7 +121,7 @@ def database(text: bytes, count: int = DATABASES_MAX) -> int:
 
 
 def scan_cursor(text: bytes) -> int:
-    """A SCAN cursor as strtoul(3) reads it, which Redis uses here: signs and leading zeros are allowed, even nothing.
+    """Parses a SCAN cursor as Redis does, with strtoul(3): a sign, leading zeros and the empty string are accepted.
 
     Raises RespError (invalid cursor).
     """
@@ -135,7 +137,7 @@ def scan_cursor(text: bytes) -> int:
 
 @lru_cache(_TIMES_CACHED)
 def to_milliseconds(name: str, text: bytes, unit_ms: int) -> int:
-    """A time of EXPIRE's family in ms, negative allowed. `name` is the command for the error."""
+    """Converts the time argument of the EXPIRE family, which may be negative, to ms. `name` appears in errors."""
     value = integer(text)
     if unit_ms != 1 and not -(-INT_MIN // unit_ms) <= value <= INT_MAX // unit_ms:
         raise errors.invalid_expire(name)
@@ -143,7 +145,7 @@ def to_milliseconds(name: str, text: bytes, unit_ms: int) -> int:
 
 
 def expire_at(name: str, text: bytes, unit_ms: int, base_ms: int) -> int:
-    """The expiry of SET's family as Unix time in ms: `text` units after `base_ms`, more than zero.
+    """Converts the time argument of the SET family, a positive number of units after `base_ms`, to an expiry in ms.
 
     Raises RespError (not an integer; invalid expire time in command `name`).
     """

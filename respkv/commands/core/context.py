@@ -1,18 +1,17 @@
-"""What a data command may know besides the data: limits, randomness, and who runs scripts."""
+"""The context of data commands: size limits, randomness and the script runner."""
 
 from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
-if TYPE_CHECKING:
-    from respkv.keyspace.db import Db
-    from respkv.reply import Reply
+from respkv.keyspace.db import Db
+from respkv.reply import Reply
 
 
 class Libraries(Protocol):
-    """What FUNCTION needs of the shard: see `respkv.shard.state.libraries`."""
+    """The function libraries of a shard, as FUNCTION uses them. `respkv.shard.state.libraries` implements this."""
 
     @property
     def by_name(self) -> dict[bytes, Any]: ...
@@ -32,7 +31,7 @@ class Libraries(Protocol):
 
 
 class Running(Protocol):
-    """The script that the shard is running."""
+    """The script that a shard is currently running."""
 
     name: bytes
 
@@ -44,7 +43,7 @@ class Running(Protocol):
 
 
 class Scripts(Protocol):
-    """What EVAL, FCALL and SCRIPT need of the shard: see `respkv.shard.state.scripts`."""
+    """The script runner of a shard, for EVAL, FCALL and SCRIPT. `respkv.shard.state.scripts` implements this."""
 
     @property
     def libraries(self) -> Libraries: ...
@@ -75,10 +74,10 @@ VALUE_BYTES_MAX: Final = 512 << 20
 
 
 class Context:
-    """The surroundings of the commands of one shard.
+    """The state besides the data that the commands of one shard may use.
 
-    `value_bytes_max` limits what APPEND and the like may build. It is the same on all nodes, whatever
-    `proto-max-bulk-len` says: a value that one leader has made, the next one must be able to change.
+    `value_bytes_max` limits the values that commands such as APPEND can build. It is the same on all nodes, regardless
+    of `proto-max-bulk-len`, so that any leader can modify a value that an earlier leader created.
     """
 
     __slots__ = ("rng", "scripts", "value_bytes_max")

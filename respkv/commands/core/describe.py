@@ -1,4 +1,4 @@
-"""What COMMAND INFO and COMMAND DOCS say about a command: `Spec` in Redis's shapes."""
+"""Renders a `Spec` in the reply formats of COMMAND INFO and COMMAND DOCS."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ def info(spec: Spec) -> list[Any]:
         words("@" + category for category in CATEGORIES if category in spec.categories),
         OrderedSet(tip.encode() for tip in spec.tips),
         OrderedSet(_key_spec(key_spec) for key_spec in spec.key_specs),
-        [info(child) for child in children(spec)] or set(),  # Redis 7.0: an array, and only if there are none a set
+        [info(child) for child in children(spec)] or set(),  # as in Redis 7.0: an array, but a set if empty
     ]
 
 
 def docs(spec: Spec) -> dict[bytes, Reply]:
-    """One value of COMMAND DOCS; the key is the command's name. What is empty is left out."""
+    """Returns the COMMAND DOCS map of one command. Empty fields are omitted."""
     texts = {b"summary": spec.summary, b"since": spec.since, b"group": spec.group, b"complexity": spec.complexity}
-    found: dict[bytes, Reply] = _told(texts)
+    found: dict[bytes, Reply] = _non_empty(texts)
     if spec.doc_flags:
         found[b"doc_flags"] = words(spec.doc_flags)
-    found |= _told({b"deprecated_since": spec.deprecated_since, b"replaced_by": spec.replaced_by})
+    found |= _non_empty({b"deprecated_since": spec.deprecated_since, b"replaced_by": spec.replaced_by})
     if spec.history:
         found[b"history"] = OrderedSet([since.encode(), text.encode()] for since, text in spec.history)
     if spec.syntax:
@@ -43,17 +43,17 @@ def docs(spec: Spec) -> dict[bytes, Reply]:
     return found
 
 
-@cache  # bounded by the table, whose syntaxes are the only ones
+@cache  # bounded, because all syntax strings come from the command table
 def arguments(syntax: str) -> list[Any]:
-    """What `syntax` declares, as COMMAND DOCS tells it."""
+    """Returns the arguments that `syntax` declares, in the format of COMMAND DOCS."""
     return [_argument(argument) for argument in parse(syntax)]
 
 
 def _argument(argument: Argument) -> Reply:
-    found: dict[bytes, Reply] = _told({b"name": argument.name, b"type": argument.type})
+    found: dict[bytes, Reply] = _non_empty({b"name": argument.name, b"type": argument.type})
     if argument.key_spec is not None:
         found[b"key_spec_index"] = argument.key_spec
-    found |= _told({
+    found |= _non_empty({
         b"token": argument.token, b"since": argument.since, b"deprecated_since": argument.deprecated_since,
     })  # fmt: skip
     flags = {
@@ -68,17 +68,17 @@ def _argument(argument: Argument) -> Reply:
     return found
 
 
-def _told(texts: dict[bytes, str]) -> dict[bytes, Reply]:
+def _non_empty(texts: dict[bytes, str]) -> dict[bytes, Reply]:
     return {name: text.encode() for name, text in texts.items() if text}
 
 
 def children(spec: Spec) -> list[Spec]:
-    """The subcommands, each once, by name."""
+    """Returns each subcommand once, sorted by name."""
     return [child for name, child in sorted(spec.subcommands.items()) if name.islower()]
 
 
 def words(flags: Iterable[str]) -> OrderedSet:
-    """Flags in Redis's order: a set to clients of RESP3, and a list to others."""
+    """Returns `flags`, in the given order, as a RESP3 set or RESP2 array of simple strings."""
     return OrderedSet(Simple(flag.encode()) for flag in flags)
 
 
@@ -90,14 +90,14 @@ def _key_spec(spec: KeySpec) -> dict[bytes, Reply]:
         return found | {b"begin_search": unknown, b"find_keys": unknown}
     if spec.keyword:
         begin: Reply = {b"keyword": spec.keyword.encode(), b"startfrom": spec.first}
-        reach: Reply = {b"lastkey": spec.last, b"keystep": 1, b"limit": 2 if spec.last and spec.first > 0 else 0}
+        key_range: Reply = {b"lastkey": spec.last, b"keystep": 1, b"limit": 2 if spec.last and spec.first > 0 else 0}
         found[b"begin_search"] = {b"type": b"keyword", b"spec": begin}
-        return found | {b"find_keys": {b"type": b"range", b"spec": reach}}
+        return found | {b"find_keys": {b"type": b"range", b"spec": key_range}}
     found[b"begin_search"] = {b"type": b"index", b"spec": {b"index": spec.first}}
     if spec.counted:
         counted: Reply = {b"keynumidx": 0, b"firstkey": 1, b"keystep": spec.step}
         found[b"find_keys"] = {b"type": b"keynum", b"spec": counted}
         return found
-    reach = {b"lastkey": spec.last, b"keystep": spec.step, b"limit": 0}
-    found[b"find_keys"] = {b"type": b"range", b"spec": reach}
+    key_range = {b"lastkey": spec.last, b"keystep": spec.step, b"limit": 0}
+    found[b"find_keys"] = {b"type": b"range", b"spec": key_range}
     return found

@@ -1,10 +1,10 @@
-"""How the standalone view spans shards with one command: one strategy per way of splitting and merging.
+"""Fan-out strategies, which execute one command across several shards for clients of the standalone view.
 
-`split` says what to ask which shard, `merge` makes one reply of theirs. Both are pure (but RANDOMKEY's choice). What
-spans shards is not atomic: each shard does its part on its own, as with a Redis Cluster client that splits the command.
-If all parts fail the client sees one of their errors, an uncertain one (TIMEOUT) before others; if only some fail, a
-read is that error, and a write is "applied in part". Commands with keys in several slots and no strategy
-(MSETNX) are for the dispatcher to refuse with CROSSSLOT.
+`split` divides a command into one part per shard, and `merge` combines their replies. Both are pure, except for
+RANDOMKEY's choice. A fan-out is not atomic: each shard executes its part independently, as when a Redis Cluster client
+splits a command. If all parts fail, the client gets one of their errors, preferably one with an unknown outcome
+(TIMEOUT). If only some fail, a read returns the error and a write reports "applied in part". The dispatcher rejects
+cross-slot commands without a strategy, such as MSETNX, with CROSSSLOT.
 """
 
 from __future__ import annotations
@@ -25,24 +25,25 @@ _SCAN_COUNT: Final = 10
 
 
 class Spread:
-    """A strategy. The base class asks every shard the same and answers the first reply; subclasses refine it."""
+    """A fan-out strategy. The base class sends the same command to every shard and returns the first reply."""
 
     is_write = False
     walks = False
-    """Through all keys: where the answer has to be waited for, a client's next command waits as well."""
+    """Whether the command iterates over the keyspace. If its reply is delayed, the client's next command waits too."""
 
     def split(
         self, args: list[bytes], slot_of: SlotOf, shard_of_slot: Sequence[int], shards: Sequence[int]
     ) -> list[Part]:
-        """(shard, command) for each part. `shard_of_slot[slot]` is the shard that owns it, `shards` are all of them.
+        """Returns a (shard, command) pair for each part. A shard may appear more than once.
 
-        May name a shard more than once. `shards` may be none (a node that leads none, in the cluster view): then what
-        is about the whole keyspace finds it empty. Raises RespError for what can be refused before anything is asked.
+        `shard_of_slot` maps each slot to its owning shard, and `shards` lists all shards. In the cluster view of a node
+        that leads no shard, `shards` is empty, and so is the keyspace. Raises RespError if the arguments can be
+        rejected before any shard is contacted.
         """
         return [(shard, args) for shard in shards]
 
     def merge(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Reply], slot_of: SlotOf) -> Reply:
-        """The reply to `args`, given that of each part, in the parts' order. Returns errors, raises none."""
+        """Combines the replies of the parts, given in the same order, into one. Errors are returned, not raised."""
         failed = [reply for reply in replies if isinstance(reply, RespError)]
         if not failed:
             return self.join(args, parts, replies, slot_of)
@@ -50,19 +51,19 @@ class Spread:
         return errors.partly_applied(error) if self.is_write and len(failed) < len(replies) else error
 
     def join(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
-        """`merge` when no part failed."""
+        """Combines the replies when no part has failed."""
         return _reply(replies[0])
 
 
 def _reply(reply: Any) -> Reply:
-    """Back from the untyped reply of a part."""
+    """Casts the untyped reply of a part to Reply."""
     return reply  # type: ignore[no-any-return]
 
 
 def _by_shard(
     keys: Iterable[bytes], rows: Iterable[list[bytes]], name: bytes, slot_of: SlotOf, shard_of_slot: Sequence[int]
 ) -> list[Part]:
-    """Commands of `name` with the rows (a key and what belongs to it) of each shard, in their order."""
+    """Groups `rows` (a key and its arguments) into one `name` command per shard, preserving their order."""
     found: dict[int, list[bytes]] = {}
     for key, row in zip(keys, rows, strict=True):
         shard = shard_of_slot[slot_of(key)]
@@ -74,7 +75,7 @@ def _by_shard(
 
 
 class _Keys(Spread):
-    """Every argument is a key (DEL, EXISTS): the parts' counts add up."""
+    """The strategy for commands whose arguments are all keys (DEL, EXISTS). It sums the counts of the parts."""
 
     def __init__(self, is_write: bool) -> None:
         self.is_write = is_write
@@ -90,7 +91,7 @@ class _Keys(Spread):
 
 
 class _Mget(_Keys):
-    """MGET: values go back to the places of their keys."""
+    """The strategy for MGET, which restores the order of the requested keys."""
 
     def join(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
         if len(parts) == 1:
@@ -102,7 +103,7 @@ class _Mget(_Keys):
 
 
 class _Mset(Spread):
-    """MSET: pairs of key and value."""
+    """The strategy for MSET, which splits key-value pairs."""
 
     is_write = True
 
@@ -116,14 +117,14 @@ class _Mset(Spread):
 
 
 class _Sum(Spread):
-    """DBSIZE."""
+    """The strategy for DBSIZE, which sums the replies of all shards."""
 
     def join(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
         return sum(map(int, replies))
 
 
 class _Concat(Spread):
-    """KEYS."""
+    """The strategy for KEYS, which concatenates the replies of all shards."""
 
     walks = True
 
@@ -132,7 +133,7 @@ class _Concat(Spread):
 
 
 class _Flush(Spread):
-    """FLUSHALL, FLUSHDB."""
+    """The strategy for writes to all shards that return OK, such as FLUSHALL."""
 
     is_write = True
 
@@ -141,9 +142,9 @@ class _Flush(Spread):
 
 
 class _RandomKey(Spread):
-    """RANDOMKEY: every shard offers a key and tells its size; one offer is taken with the sizes as weights.
+    """The strategy for RANDOMKEY: each shard returns a key and its size, and one key is chosen, weighted by size.
 
-    So every key is equally likely (as far as sizes stand still), and an empty shard is never taken.
+    Every key is thus equally likely while the sizes are stable, and an empty shard is never chosen.
     """
 
     def __init__(self) -> None:
@@ -155,18 +156,20 @@ class _RandomKey(Spread):
         return [(shard, command) for shard in shards for command in (args, [b"DBSIZE"])]
 
     def join(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
-        offers = [(key, max(size, 1)) for key, size in zip(replies[::2], replies[1::2], strict=True) if key is not None]
-        if not offers:
+        candidates = [
+            (key, max(size, 1)) for key, size in zip(replies[::2], replies[1::2], strict=True) if key is not None
+        ]
+        if not candidates:
             return None
-        keys, weights = zip(*offers, strict=True)
+        keys, weights = zip(*candidates, strict=True)
         return bytes(self.rng.choices(keys, weights)[0])
 
 
 class _Scan(Spread):
-    """SCAN: a cursor is a slot, and shards own slots here and there.
+    """The strategy for SCAN. The cursor is a slot number, and the slots of the shards are interleaved.
 
-    Every shard is asked for its share of COUNT from the same cursor on. The next cursor is the least of theirs; what
-    the others have beyond it is dropped and comes again with the next call.
+    Every shard scans its share of COUNT from the same cursor. The next cursor is the smallest one returned. Keys beyond
+    it are dropped, and the next call returns them.
     """
 
     walks = True
@@ -186,7 +189,7 @@ class _Scan(Spread):
             elif args[position].upper() in (b"MATCH", b"TYPE"):
                 rest += args[position : position + 2]
             else:
-                break  # for the shards to refuse
+                break  # the shards report the syntax error
             position += 2
         share = -(-count // len(shards))
         command = [args[0], args[1], *rest, b"COUNT", b"%d" % share, *args[position:]]
@@ -206,14 +209,14 @@ class _Scan(Spread):
 
 
 class _InAll(Spread):
-    """SCRIPT EXISTS: EVALSHA finds a script with any key if every shard has it."""
+    """The strategy for SCRIPT EXISTS. A script exists if every shard has it, so that EVALSHA works with any key."""
 
     def join(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
         return [min(found) for found in zip(*replies, strict=True)]
 
 
 class _OneSucceeds(Spread):
-    """Answers an error only if every shard does."""
+    """A strategy that returns an error only if every shard does."""
 
     def merge(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Reply], slot_of: SlotOf) -> Reply:
         done = [reply for reply in replies if not isinstance(reply, RespError)]
@@ -221,7 +224,10 @@ class _OneSucceeds(Spread):
 
 
 class _FunctionStats(Spread):
-    """All shards have the same functions; one may be running a script."""
+    """The strategy for FUNCTION STATS.
+
+    All shards have the same functions, so it prefers one that is running a script.
+    """
 
     def join(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
         return _reply(max(replies, key=lambda reply: reply[b"running_script"] is not None))

@@ -45,7 +45,7 @@ def matches(pattern: bytes, text: bytes, ignore_case: bool = False) -> bool:
 
 
 def matcher(pattern: bytes, ignore_case: bool = False) -> Matcher:
-    """A function that tells whether `pattern` matches all of a text. `ignore_case` applies to ASCII letters."""
+    """Returns a predicate for whether `pattern` matches a whole text. `ignore_case` applies to ASCII letters."""
     if len(pattern) <= _SHORT_PATTERN_BYTES:
         return _short_matcher(pattern, ignore_case)
     return _LongPattern(pattern, ignore_case).matches
@@ -100,14 +100,14 @@ class _Segment(Protocol):
     length: int
 
     def matches_at(self, text: bytes, position: int) -> bool:
-        """Whether it matches at `position`. The text must have `length` bytes from there."""
+        """Whether the segment matches at `position`. The text must have at least `length` bytes from there."""
 
     def find(self, text: bytes, start: int, end: int) -> int:
         """The position of the first match in `text[start:end]`, or -1."""
 
 
 def _compile(parsed: list[list[_Class]], with_classes: Callable[[list[_Class]], _Segment]) -> Matcher:
-    """`with_classes` compiles the segments that are not literal."""
+    """Builds the matcher for a parsed pattern. `with_classes` compiles the segments that are not literal."""
     segments = [_literal(classes) or with_classes(classes) for classes in parsed]
     first, between, last = segments[0], segments[1:-1], segments[-1]
     if len(segments) == 1:
@@ -148,7 +148,7 @@ class _Literal:
 
 
 def _literal(classes: list[_Class]) -> _Literal | None:
-    """None unless each class has exactly one member."""
+    """Returns a literal segment if each class has exactly one member, otherwise None."""
     try:
         return _Literal(bytes(map(_only_members().__getitem__, classes)))
     except KeyError:

@@ -1,9 +1,9 @@
-"""The arithmetic of INCRBYFLOAT: x87 80-bit floating point, exact to the last bit, on any machine.
+"""Portable, bit-exact x87 80-bit floating-point arithmetic for INCRBYFLOAT.
 
-Redis computes with C's `long double` and prints with `%.17Lf` without trailing zeros. Clients compare the result with
-Redis's, whatever processor the server has. Values are therefore pairs of Python integers, `mantissa * 2**exponent` with
-|mantissa| < 2**64, rounded half to even like the processor does (IEEE 754-2019, section 4.3.1); denormals included.
-Infinity is the float `inf`; there is no NaN: what would be one is None.
+Redis computes with C's `long double` and prints with `%.17Lf` without trailing zeros. Clients expect the same results
+on any processor. Values are therefore pairs of Python integers, `mantissa * 2**exponent` with |mantissa| < 2**64,
+rounded half to even (IEEE 754-2019, section 4.3.1), including denormals. Infinity is the float `inf`. There is no NaN:
+functions return None instead.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Final
 LongDouble = tuple[int, int] | float  # float only for the infinities
 
 _MANTISSA_BITS: Final = 64
-_EXPONENT_MIN: Final = -16445  # of the last bit of a denormal
+_EXPONENT_MIN: Final = -16445  # the exponent of a denormal's least significant bit
 _EXPONENT_END: Final = 16384  # values are below 2**16384
 _TEXT_BYTES_MAX: Final = 5 * 1024 - 1
 _DECIMAL_MAGNITUDE_MAX: Final = 5000  # far outside the range on both sides
@@ -31,7 +31,7 @@ _INFINITY: Final = re.compile(rb"([+-]?)inf(?:inity)?", re.IGNORECASE)
 
 
 def parse(text: bytes) -> LongDouble | None:
-    """What strtold(3) makes of all of `text`; None if it is not a number, is NaN, or does not fit."""
+    """Parses all of `text` as strtold(3) does. Returns None if it is not a number, is NaN, or is out of range."""
     if not 0 < len(text) <= _TEXT_BYTES_MAX:
         return None
     found, base, exponent_base = _DECIMAL.fullmatch(text), 10, 10
@@ -54,7 +54,7 @@ def parse(text: bytes) -> LongDouble | None:
 
 
 def add(left: LongDouble, right: LongDouble) -> LongDouble | None:
-    """The rounded sum; None if it is not a finite number."""
+    """Returns the rounded sum, or None if it is not finite."""
     if isinstance(left, float) or isinstance(right, float):
         return None
     exponent = min(left[1], right[1])
@@ -81,7 +81,7 @@ def _sign_if_infinite(value: LongDouble) -> float:
 
 
 def text_of(value: tuple[int, int]) -> bytes:
-    """`%.17Lf` without trailing zeros and without a minus before zero."""
+    """Formats a number as `%.17Lf` does, without trailing zeros and without a sign on zero."""
     mantissa, exponent = abs(value[0]), value[1]
     scale: int = 10**_FRACTION_DIGITS
     scaled = (mantissa * scale) << exponent if exponent >= 0 else _half_even(mantissa * scale, 1 << -exponent)
@@ -95,7 +95,7 @@ def text_of(value: tuple[int, int]) -> bytes:
 
 
 def _scaled(digits: int, exponent: int, base: int) -> tuple[int, int] | None:
-    """`digits * base**exponent` rounded; None if that is infinite or rounds to zero."""
+    """Returns `digits * base**exponent`, rounded, or None if it overflows or rounds to zero."""
     if base == 2:
         if abs(exponent) > _HEX_MAGNITUDE_MAX + 4 * _TEXT_BYTES_MAX:
             return None
@@ -109,10 +109,10 @@ def _scaled(digits: int, exponent: int, base: int) -> tuple[int, int] | None:
 
 
 def _rounded(numerator: int, denominator: int, exponent: int) -> tuple[int, int] | None:
-    """`numerator / denominator * 2**exponent` (not negative) to 64 bits, half to even; None if it overflows."""
+    """Rounds the non-negative `numerator / denominator * 2**exponent` to 64 bits. Returns None on overflow."""
     if numerator == 0:
         return (0, 0)
-    shift = numerator.bit_length() - denominator.bit_length() - _MANTISSA_BITS  # of the quotient's last bit, or one off
+    shift = numerator.bit_length() - denominator.bit_length() - _MANTISSA_BITS  # an estimate that may be one too low
     while True:
         shift = max(shift, _EXPONENT_MIN - exponent)
         if shift >= 0:
@@ -137,7 +137,7 @@ def _half_even(numerator: int, denominator: int) -> int:
 
 
 def _bounded_int(text: bytes) -> int:
-    """An exponent; what is out of any range is cut to something that still is."""
+    """Parses an exponent. A huge one is clamped to a value that is still out of range."""
     sign = -1 if text[:1] == b"-" else 1
     digits = text.lstrip(b"+-").lstrip(b"0")
     return sign * (int(digits or b"0") if len(digits) <= 7 else 10**7)

@@ -1,4 +1,4 @@
-"""What hashes, sets and sorted sets have in common: HSCAN, SSCAN and ZSCAN; HRANDFIELD, SRANDMEMBER and ZRANDMEMBER."""
+"""The scan and random-member logic that hashes, sets and sorted sets share."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from respkv.reply import Pairs, Reply
 from respkv.reply_limit import Meter
 
 REPEATED_MAX: Final = 1 << 20
-"""A client may ask for so many random members, with repetitions."""
+"""The maximum number of random members that a client may request with repetitions."""
 _COUNT: Final = 10
 _WITHOUT: Final = {HashValue: b"NOVALUES", SortedSetValue: b"NOSCORES"}
 
 
 @dataclass(slots=True)
 class ScanOptions:
-    """What stands behind the cursor."""
+    """The options that follow the cursor of a scan command."""
 
     count: int = _COUNT
     pattern: bytes | None = None
@@ -62,22 +62,24 @@ def scan_options(args: list[bytes], start: int, *, of_keys: bool = False, withou
 
 
 def scan_members(db: Db, kind: type[Mapping], args: list[bytes]) -> tuple[bytes, Sequence[tuple[Any, ...]]]:
-    """For HSCAN and the like: the next cursor, and some members, each with what belongs to it unless it is asked for
-    names alone."""
+    """Implements HSCAN, SSCAN and ZSCAN. Returns the next cursor and a tuple per member.
+
+    Each tuple holds the member and its value or score, unless the options omit those.
+    """
     cursor = scan_cursor(args[2])
     value = db.collection(kind, args[1])
     if value is None:
         return b"0", []
     options = scan_options(args, 3, without=_WITHOUT.get(kind, b""))
-    following, found = value.listed_scan(cursor, options.count)
+    next_cursor, found = value.listed_scan(cursor, options.count)
     if options.pattern is not None:
         matches = key_matcher(options.pattern)
         found = [item for item in found if matches(item[0])]
-    return b"%d" % following, found if options.with_values else [item[:1] for item in found]
+    return b"%d" % next_cursor, found if options.with_values else [item[:1] for item in found]
 
 
 def random_members(db: Db, kind: type[Mapping], args: list[bytes], ctx: Context, option: bytes = b"") -> Reply:
-    """HRANDFIELD and the like. `option`: the word for having what belongs to each member, too."""
+    """Implements HRANDFIELD, SRANDMEMBER and ZRANDMEMBER. `option` is the keyword that adds values or scores."""
     if len(args) == 2:
         value = db.collection(kind, args[1])
         return None if value is None else value.pick(ctx.rng)

@@ -1,4 +1,4 @@
-"""What commands about collections end with: events, and results that are stored."""
+"""Helpers that finish a collection command: keyspace events and storing a result."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _CLASSES: Final = {
 
 
 def notify_removal(db: Db, kind: type[Collection], event: bytes, key: bytes) -> None:
-    """Something was removed from a collection, perhaps all."""
+    """Emits `event` for a removal from a collection, and also `del` if the collection became empty."""
     if db.observer is not None:
         db.notify(_CLASSES[kind.type], event, key)
         if not db.exists(key):
@@ -25,7 +25,10 @@ def notify_removal(db: Db, kind: type[Collection], event: bytes, key: bytes) -> 
 
 
 def store(db: Db, kind: type[Collection], event: bytes, key: bytes, items: Any) -> int:
-    """Makes `key` a collection of these (`Collection.page_of`), or removes it if there are none; how many there are."""
+    """Stores `items` as a collection at `key`, or deletes the key if there are none. Returns the number of items.
+
+    `items` has the format that `Collection.page_of` accepts.
+    """
     if items:
         db.set_collection(kind, key, items)
         db.notify(_CLASSES[kind.type], event, key)

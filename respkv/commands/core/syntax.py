@@ -1,30 +1,30 @@
-"""The syntax of commands: one line of text in the command table, and the tree of arguments that COMMAND DOCS tells.
+"""Parses the one-line syntax notation of the command table into the argument tree that COMMAND DOCS returns.
 
-The notation is the synopsis of Redis's manual, with the names and types that its `arguments` have besides:
+The notation is the synopsis of Redis's manual, extended with argument names and types:
 
     text                            argument
     ------------------------------  ---------------------------------------------------------------------------
     value                           a string named `value`
-    start:integer                   with its type: one of `TYPES`; a name that is a type (`key`, `pattern`) has it
-    destination:key#1               a key, or pattern of keys, of the command's key spec 1; a key without it: of 0
-    NX                              the word itself, named `nx`; `sorting=ALPHA` names it otherwise
-    EX seconds:integer              an argument behind a word, its token
+    start:integer                   with a type from `TYPES`; a name such as `key` or `pattern` implies its type
+    destination:key#1               a key or key pattern that belongs to key spec 1; the default for keys is 0
+    NX                              a literal token named `nx`; `sorting=ALPHA` gives it another name
+    EX seconds:integer              an argument preceded by a token
     (range: start end)              a block named `range`: all of these
     (unit: BYTE | BIT)              one of these, named `unit`; each alternative is one argument
-    LIMIT (range: start end)        either of them behind a token
-    [value]  [unit: BYTE | BIT]     the same, optional
+    LIMIT (range: start end)        a block or oneof preceded by a token
+    [value]  [unit: BYTE | BIT]     optional arguments
     key...                          once or more
     [GET pattern]...                any number of times, each with its token (`[GET pattern...]`: after one token)
     GET@6.2.0  value@-2.8.12        since 6.2.0; deprecated since 2.8.12
 
-A word directly before an argument is always its token: what the notation cannot say, and no command needs, is a word
-that must be there and stands by itself before another argument that must.
+A keyword directly before an argument is always its token. The notation therefore cannot express a required standalone
+keyword before another required argument, which no command needs.
 
     >>> [argument] = parse("[condition: NX | XX]@2.6.12")
     >>> argument.name, argument.type, argument.is_optional, [each.token for each in argument.arguments]
     ('condition', 'oneof', True, ['NX', 'XX'])
 
-Texts are parsed when COMMAND DOCS asks first: at the start of a server nobody does.
+Syntax strings are parsed on first use by COMMAND DOCS, so they do not slow down startup.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _CLOSES: Final = {"[": "]", "(": ")"}
 
 @dataclass(frozen=True, slots=True)
 class Argument:
-    """One argument, in the terms of COMMAND DOCS; `arguments` are those of a block or the alternatives of a oneof."""
+    """One argument in COMMAND DOCS. `arguments` holds the parts of a block or the alternatives of a oneof."""
 
     name: str
     type: str
@@ -56,22 +56,22 @@ class Argument:
 
 
 def parse(text: str) -> tuple[Argument, ...]:
-    """The arguments that `text` declares. Raises ValueError, which quotes it, for what is not the notation."""
+    """Parses a syntax string into arguments. Raises ValueError, quoting `text`, if it is malformed."""
     parser = _Parser(text)
     found = parser.arguments()
     if parser.next:
-        raise parser.error(f"{parser.next!r} closes nothing")
+        raise parser.error(f"{parser.next!r} is unmatched")
     return found
 
 
 class _Parser:
-    """Recursive descent over lexemes; `next` is the one not yet taken, empty at the end."""
+    """A recursive descent parser. `next` is the lookahead lexeme, which is empty at the end."""
 
     def __init__(self, text: str) -> None:
         self.text = text
         self.lexemes = [match[1] for match in _LEXEME.finditer(text)]
         if "".join(self.lexemes) != "".join(text.split()):
-            raise self.error("unknown signs")
+            raise self.error("invalid characters")
         self.at = 0
 
     @property
@@ -87,7 +87,7 @@ class _Parser:
         return ValueError(f"{what} in {self.text!r}")
 
     def arguments(self) -> tuple[Argument, ...]:
-        """All up to `|`, a closing bracket or the end."""
+        """Parses arguments up to `|`, a closing bracket or the end."""
         found = []
         while self.next and self.next not in "|])":
             found.append(self.argument())
@@ -109,7 +109,7 @@ class _Parser:
         return self.suffixed(found)
 
     def bracket(self, opening: str) -> Argument:
-        """What is between brackets: a block or oneof with its name, or one argument that is optional."""
+        """Parses the contents of brackets: a named block or oneof, or a single optional argument."""
         name = self.take()[:-1] if self.next.endswith(":") else ""
         alternatives = [self.arguments()]
         while self.next == "|":
@@ -130,7 +130,7 @@ class _Parser:
         return replace(found, is_optional=True) if opening == "[" else found
 
     def suffixed(self, argument: Argument) -> Argument:
-        """`argument` with what stands behind it: `#1`, `@7.0.0`, `...`."""
+        """Applies the suffixes that follow `argument`: `#1`, `@7.0.0` and `...`."""
         while self.next[:1] in ("#", "@", "."):
             suffix = self.take()
             if suffix[0] == "#":
@@ -145,12 +145,12 @@ class _Parser:
 
 
 def _is_token(lexeme: str) -> bool:
-    """Whether it is a word that clients send, not a name for one."""
+    """Whether `lexeme` is a literal keyword rather than the name of an argument."""
     return lexeme.isupper() or "=" in lexeme
 
 
 def _named(lexeme: str) -> Argument:
-    """`name` or `name:type`; what is behind another colon belongs to the name, as in `ip:port`."""
+    """Parses `name` or `name:type`. A suffix that is not a type is part of the name, as in `ip:port`."""
     name, _, kind = lexeme.rpartition(":")
     if not name or kind not in TYPES:
         name, kind = lexeme, lexeme if lexeme in TYPES else "string"

@@ -1,14 +1,13 @@
-"""The command table: what every command is, declared once next to the function that does it.
+"""The command table. Each command is declared once, by a decorator on the function that implements it.
 
-A *data* command is a pure function of the data of one shard, `fn(db, args, ctx) -> Reply`: no clock but `db.now_ms`, no
-randomness but `ctx.rng`, no I/O; a deterministic refusal is a `RespError`, raised before the first write to `db`. A
-*server* command (PING, CLIENT, INFO ...) is declared in the same table with `kind="server"` by the module that
-implements it; the shape of its function is the server's business. `Spec` holds what Redis tells about a command in
-COMMAND INFO and COMMAND DOCS (`respkv.commands.core.describe` renders it), so that clients find the keys as they do
-there.
+A *data* command is a deterministic function of one shard's data, `fn(db, args, ctx) -> Reply`. It performs no I/O, and
+uses only `db.now_ms` for the time and `ctx.rng` for randomness. It reports invalid input by raising `RespError` before
+its first write to `db`. A *server* command (PING, CLIENT, INFO ...) is declared with `kind="server"`, and the server
+defines its signature. `Spec` holds the metadata that Redis reports in COMMAND INFO and COMMAND DOCS, so that clients
+locate keys in the same way.
 
-Promises: names are unique; `COMMANDS` finds the all-upper and the all-lower spelling with one dict lookup. Leaves to
-others: who may run what (server), where keys live (cluster), how a command spans shards (`spread`).
+Names are unique, and `COMMANDS` finds the upper-case and lower-case spellings with one lookup. Permissions, key routing
+and fan-out are handled elsewhere.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from respkv.commands.core.fanout import Spread
 Fn = TypeVar("Fn", bound=Callable[..., Any])
 Kind = Literal["data", "server"]
 
-# ACL categories and the flags that COMMAND INFO tells, each in Redis's order.
+# The ACL categories and the COMMAND INFO flags, each in Redis's order.
 CATEGORIES: Final = (
     "keyspace", "read", "write", "set", "sortedset", "list", "hash", "string", "bitmap", "hyperloglog", "geo", "stream",
     "pubsub", "admin", "fast", "slow", "blocking", "dangerous", "connection", "transaction", "scripting",
@@ -55,27 +54,30 @@ _GROUP_CATEGORY: Final = {
 
 
 class Growth(IntEnum):
-    """What a command asks of memory and disk; the least comes first."""
+    """How much memory and disk space a command can consume, in increasing order."""
 
     NONE = 0
     FEW_BYTES = 1
-    """DEL, EXPIRE: some tens of bytes, however long the value is."""
+    """A few tens of bytes, regardless of the size of the value (DEL, EXPIRE)."""
     REWRITES = 2
-    """RENAME: no more data than before, but the log has them twice until it is merged."""
+    """No new data, but the log holds a second copy until it is merged (RENAME)."""
     ADDS = 3
-    """SET. Redis's flag for it is `denyoom`."""
+    """New data (SET). Redis flags these commands as `denyoom`."""
 
 
 @dataclass(frozen=True, slots=True)
 class KeySpec:
-    """Where keys are, as COMMAND INFO tells it: `last` counts from `first`, or from the end if it is negative.
+    """The positions of a command's keys, as COMMAND INFO reports them.
 
-    `first` 0: at places that only the command itself can tell (`unknown` in Redis). `counted`: at `first` stands how
-    many keys follow, each `step` behind the last one, and `last` means nothing (`keynum`). `keyword`: keys are the
-    first half of what stands behind this word, which is at `first` or later; or all of it if `first` counts from the
-    end, or with `last` 0 the one behind it, which `Spec.keys_of` finds, as the word may be there again or be a key
-    itself. `access` are Redis's key spec flags in
-    their order, e.g. `("RW", "access", "update")`.
+    Attributes:
+        first: the index of the first key. 0 means that only the command can locate its keys (`unknown` in Redis).
+        last: the last key, relative to `first`, or to the end if negative.
+        step: the distance between two keys.
+        access: Redis's key spec flags in Redis's order, such as `("RW", "access", "update")`.
+        counted: the argument at `first` is the number of keys that follow, and `last` is ignored (`keynum`).
+        keyword: the keys are the first half of the arguments after this keyword, which is searched from `first` on.
+            If `first` is negative, they are all arguments after it; if `last` is 0, only the next one. In these two
+            cases `Spec.keys_of` locates them, because the keyword may be repeated or be a key itself.
     """
 
     first: int
@@ -86,8 +88,8 @@ class KeySpec:
     counted: bool = False
     keyword: str = ""
 
-    def places(self, args: Sequence[bytes]) -> range:
-        """Where the keys are among `args`; none if they are not as many as is said."""
+    def positions(self, args: Sequence[bytes]) -> range:
+        """Returns the indexes of the keys in `args`. The range is empty if the declared key count is wrong."""
         first = self.first
         if self.keyword and (first < 0 or not self.last):
             return range(0)
@@ -105,24 +107,25 @@ class KeySpec:
 
 
 def counted_keys(first: int, access: str, notes: str = "", step: int = 1) -> KeySpec:
-    """As many keys as is said at `first`."""
+    """Returns the spec for keys that are preceded by their count, which is at index `first`."""
     return KeySpec(first, 0, step, tuple(access.split()), notes, counted=True)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Spec:
-    """One command or subcommand. Made by `@command`; compared by identity.
+    """The metadata and function of one command or subcommand. `@command` creates it; it is compared by identity.
 
-    name         lower-case full name: `"get"`, `"client|list"`
-    arity        number of arguments with the name; `-n` means n or more
-    first, last, step   positions of the keys (`last` < 0 counts from the end); first 0: no keys at fixed positions
-    keys_of      finds the keys when not all of them are at fixed positions; none if they are not as many as is said
-    spread       how the standalone view spans shards with it; None: all keys must be in one slot
-    categories   ACL categories without `@`
-    syntax       its arguments, in the notation of `respkv.commands.core.syntax`
-    history      what changed: (version, text)
-    doc_flags    `deprecated`, `syscmd` (for Redis itself, not for its users)
-    replaced_by  what to use instead of it since `deprecated_since`
+    Attributes:
+        name: the full lower-case name, such as `"get"` or `"client|list"`.
+        arity: the number of arguments, including the name. `-n` means at least n.
+        first, last, step: the key positions. A negative `last` counts from the end; `first` 0 means no fixed keys.
+        keys_of: locates keys that are not at fixed positions. It returns none if the declared key count is wrong.
+        spread: the fan-out strategy of the standalone view. If None, all keys must be in one slot.
+        categories: the ACL categories, without `@`.
+        syntax: the arguments, in the notation of `respkv.commands.core.syntax`.
+        history: the changes to the command, as (version, text) pairs.
+        doc_flags: `deprecated`, or `syscmd` for a command that is internal to Redis.
+        replaced_by: the replacement for a command that is deprecated since `deprecated_since`.
     """
 
     name: str
@@ -186,16 +189,18 @@ def command(
     doc_flags: str = "",
     rewrites: bool = False,
 ) -> Callable[[Fn], Fn]:
-    """Declares the decorated function as the command `name`; `"CLIENT|LIST"` declares a subcommand of CLIENT.
+    """Registers the decorated function as the command `name`. `"CLIENT|LIST"` declares a subcommand of CLIENT.
 
-    `flags`, `access`, `categories` and `tips` are words separated by spaces. `keys` is (first, last, step) as in
-    COMMAND INFO and makes one `KeySpec` with `access`; give `key_specs` where the command has several. ACL categories
-    follow from group and flags as in Redis; `categories` adds those that do not, and `group_category=False` leaves out
-    that of the group. `syntax` declares the arguments as `respkv.commands.core.syntax` reads them. `history` tells what
-    changed, and `deprecated` what replaces the command, each text after its version: `"6.2.0 Added ..."`. A container
-    (CLIENT) must be declared before its subcommands. `rewrites`: its `Growth` is that, whatever `access` says.
+    - `flags`, `access`, `categories` and `tips` are space-separated words.
+    - `keys` is (first, last, step) as in COMMAND INFO, and forms one `KeySpec` with `access`. A command with several
+      key specs passes `key_specs`.
+    - ACL categories are derived from the group and flags, as in Redis. `categories` adds more, and
+      `group_category=False` omits the group's category.
+    - `syntax` declares the arguments in the notation of `respkv.commands.core.syntax`.
+    - Each `history` entry, and `deprecated` (which names the replacement), starts with a version: `"6.2.0 Added ..."`.
+    - `rewrites` sets the command's `Growth` to `REWRITES`, regardless of `access`.
 
-    Raises ValueError for a name declared twice.
+    A container such as CLIENT must be declared before its subcommands. Raises ValueError for a duplicate name.
     """
     full_name = name.lower()
     words = frozenset(flags.split())
@@ -244,14 +249,14 @@ def command(
 
 def _keys_by(key_specs: tuple[KeySpec, ...]) -> Callable[[Sequence[bytes]], list[bytes]]:
     def keys_of(args: Sequence[bytes]) -> list[bytes]:
-        found = [key_spec.places(args) for key_spec in key_specs]
-        return [args[at] for places in found for at in places] if all(found) else []
+        found = [key_spec.positions(args) for key_spec in key_specs]
+        return [args[at] for positions in found for at in positions] if all(found) else []
 
     return keys_of
 
 
 def _categories(group: str, flags: frozenset[str], extra: str) -> frozenset[str]:
-    """Explicit categories and those implied by flags (Redis: setImplicitACLCategories)."""
+    """Returns the explicit categories and those implied by group and flags (Redis: setImplicitACLCategories)."""
     found = set(extra.split())
     if group in _GROUP_CATEGORY:
         found.add(_GROUP_CATEGORY[group])
@@ -286,12 +291,12 @@ def _register(spec: Spec) -> None:
 
 
 def all_specs() -> list[Spec]:
-    """Every command once, by name; subcommands are inside their containers."""
+    """Returns every top-level command once, sorted by name."""
     return [spec for name, spec in sorted(COMMANDS.items()) if name.islower()]
 
 
 def find(name: bytes) -> Spec | None:
-    """The command in any spelling, or None. Also takes `client|list`, as COMMAND INFO does."""
+    """Looks up a command case-insensitively. Also accepts `client|list`, as COMMAND INFO does."""
     spec = COMMANDS.get(name) or COMMANDS.get(name.lower())
     if spec is None and b"|" in name:
         parent, _, child = name.lower().partition(b"|")
@@ -301,9 +306,9 @@ def find(name: bytes) -> Spec | None:
 
 
 def resolve(args: Sequence[bytes]) -> Spec:
-    """The command or subcommand that `args` names, its arity checked.
+    """Returns the command or subcommand that `args` names, after checking its arity.
 
-    Raises RespError for an unknown command or subcommand and for a wrong number of arguments.
+    Raises RespError for an unknown command or subcommand, or a wrong number of arguments.
     """
     name = args[0]
     spec = COMMANDS.get(name) or COMMANDS.get(name.lower())
@@ -321,14 +326,14 @@ def resolve(args: Sequence[bytes]) -> Spec:
 
 
 def run_subcommand(db: Any, args: list[bytes], ctx: Any) -> Any:
-    """The function of a container whose subcommands are data commands: runs the one that `args` names."""
+    """Runs the subcommand that `args` names. Containers of data commands use this as their implementation."""
     fn = resolve(args).fn
     assert fn is not None
     return fn(db, args, ctx)
 
 
 def spec_keys(spec: Spec, args: Sequence[bytes]) -> Sequence[bytes]:
-    """The keys among `args`, in order, with repetitions."""
+    """Returns the keys in `args`, in order and including duplicates."""
     if spec.keys_of is not None:
         return spec.keys_of(args)
     first = spec.first

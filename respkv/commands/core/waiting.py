@@ -1,7 +1,7 @@
-"""Commands that wait for a key to have something (BLPOP and the like), as the rest of the server sees them.
+"""Describes blocking commands, such as BLPOP, to the rest of the server.
 
-Their functions never wait: they answer null where there is nothing. So it is in MULTI and in scripts. Elsewhere
-`respkv.server.dispatch.blocking` has them wait, and `respkv.shard.pipeline.blocked` serves them.
+The command functions never block: they return null if there is no data, which is the final reply in MULTI and in
+scripts. Otherwise the server blocks the client, and the shard's leader retries the command when a key has data.
 """
 
 from __future__ import annotations
@@ -12,21 +12,21 @@ from typing import Final, NamedTuple
 from respkv import errors
 from respkv.commands.core.args import double
 from respkv.commands.core.table import resolve, spec_keys
-from respkv.commands.streams.stream_ids import shown
+from respkv.commands.streams.stream_ids import format_id
 from respkv.commands.streams.streams import read_from, reading_of
 from respkv.keyspace.db import Db
 from respkv.reply import RespError
 
 _SECONDS_END: Final = (1 << 63) / 1000
-_FIRST: Final = frozenset(("blmpop", "bzmpop"))  # those with the time behind their name; all others end with it
-_MOVES: Final = frozenset(("blmove", "brpoplpush"))  # they wait for the first key only
-_READS: Final = frozenset(("xread", "xreadgroup"))  # they read all of their keys, and wait only with BLOCK
+_TIMEOUT_FIRST: Final = frozenset(("blmpop", "bzmpop"))  # their timeout is the first argument, not the last
+_MOVES: Final = frozenset(("blmove", "brpoplpush"))  # these wait for the source key only
+_READS: Final = frozenset(("xread", "xreadgroup"))  # these read all their keys, and wait only with BLOCK
 
 
 class Wait(NamedTuple):
-    """What a command waits for: any of `keys` to have something, `timeout_s` at the most (0: for ever).
+    """A blocking condition: wait until any of `keys` has data, for at most `timeout_s` (0 means forever).
 
-    `needs_group`: it does not wait for keys that cannot have anything for it.
+    With `needs_group`, the command stops waiting if its stream or consumer group is gone.
     """
 
     keys: Sequence[bytes]
@@ -35,7 +35,7 @@ class Wait(NamedTuple):
 
 
 def wait_of(args: Sequence[bytes]) -> Wait | None:
-    """None if this command never waits. Raises RespError: the time is none, or the command cannot be."""
+    """Returns what the command waits for, or None if it never blocks. Raises RespError for invalid arguments."""
     spec = resolve(args)
     if "blocking" not in spec.flags:
         return None
@@ -45,50 +45,50 @@ def wait_of(args: Sequence[bytes]) -> Wait | None:
             return None
         return Wait(reading.keys, reading.block_ms / 1000, needs_group=spec.name == "xreadgroup")
     keys = spec_keys(spec, args)
-    if not keys:  # there are not as many as it says: it is refused at once
+    if not keys:  # the key count is wrong, so the command fails immediately
         return None
-    return Wait(keys[:1] if spec.name in _MOVES else keys, seconds(args[1 if spec.name in _FIRST else -1]))
+    return Wait(keys[:1] if spec.name in _MOVES else keys, seconds(args[1 if spec.name in _TIMEOUT_FIRST else -1]))
 
 
 def from_now_on(db: Db, args: list[bytes]) -> list[bytes]:
-    """The command that waits for what this one would have waited for if it had been run now: `$` is an id."""
+    """Replaces XREAD's `$` and `+` with the IDs that they denote now, so that a retry waits for the same entries."""
     if resolve(args).name != "xread":
         return args
     reading = reading_of(args)
-    ids = [shown(read_from(db, key, text)) for key, text in zip(reading.keys, reading.ids, strict=True)]
+    ids = [format_id(read_from(db, key, text)) for key, text in zip(reading.keys, reading.ids, strict=True)]
     return [*args[: -len(ids)], *ids]
 
 
 def seconds(text: bytes) -> float:
-    """A time in seconds. Raises RespError."""
+    """Parses a timeout in seconds. Raises RespError."""
     try:
         timeout_s = double(text)
     except RespError:
         raise errors.generic("timeout is not a float or out of range") from None
-    if not -0.001 < timeout_s < _SECONDS_END:  # Redis rounds up to milliseconds, and has what is too large overflow
+    if not -0.001 < timeout_s < _SECONDS_END:  # Redis rounds up to ms, and huge values overflow
         raise errors.generic("timeout is negative")
     return max(timeout_s, 0.0)
 
 
 def without_group(has_stream: bool) -> RespError:
-    """What XREADGROUP answers when the group is gone for which it waits, with the stream or without it."""
+    """Returns the error for a blocked XREADGROUP whose group, or whole stream, has been deleted."""
     if has_stream:
         return RespError("NOGROUP the consumer group this client was blocked on no longer exists")
     return RespError("UNBLOCKED the stream key no longer exists")
 
 
 def for_key(args: Sequence[bytes], key: bytes) -> list[bytes]:
-    """The command as if it waited for `key` alone."""
+    """Rewrites a blocking pop so that it names only `key`. Moves and stream reads are returned unchanged."""
     name = resolve(args).name
     if name in _MOVES or name in _READS:
         return list(args)
-    if name in _FIRST:
+    if name in _TIMEOUT_FIRST:
         return [*args[:2], b"1", key, *args[3 + int(args[2]) :]]
     return [args[0], key, args[-1]]
 
 
 def gives_back(args: Sequence[bytes], reply: object) -> list[bytes] | None:
-    """The command that puts back what was taken for a client that has gone; None if nothing was taken for it."""
+    """Returns the command that restores what was popped for a disconnected client, or None if nothing was popped."""
     name = resolve(args).name
     if name in _MOVES or name in _READS or isinstance(reply, RespError) or not isinstance(reply, list):
         return None

@@ -1,8 +1,8 @@
-"""What a key is made of: OBJECT and MEMORY USAGE.
+"""OBJECT and MEMORY USAGE.
 
-Encodings are those that Redis would choose: see `respkv.keyspace.strings` and `respkv.keyspace.collections.encodings`.
-Nothing is shared between keys, but clients know Redis's count of its shared small integers, so they get it. Idle times:
-see `respkv.keyspace.idle`.
+The reported encodings are those that Redis would choose (`respkv.keyspace.strings`,
+`respkv.keyspace.collections.encodings`). respkv shares no values between keys, but reports Redis's reference count for
+small integers because clients expect it. `respkv.keyspace.idle` tracks idle times.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from respkv.keyspace.usage import Frequency
 from respkv.reply import Reply, RespError
 
 _EMBEDDED_BYTES_MAX = 44
-_SHARED_INTEGERS = 10_000  # Redis keeps 0 to 9999 once for all keys, with this count:
+_SHARED_INTEGERS = 10_000  # Redis shares the integers 0 to 9999, with the reference count below
 _SHARED_COUNT = 2_147_483_647
 _SAMPLES = 5
 _NOT_LFU = (
@@ -31,7 +31,7 @@ _LFU = (
 
 
 def encoding(db: Db, key: bytes) -> str | None:
-    """How Redis would keep what the live key `key` has; None if it is absent."""
+    """Returns the encoding that Redis would use for the value at `key`, or None if the key does not exist."""
     collection = db.any_collection(key)
     if collection is not None:
         return db.encodings.of(collection)
@@ -40,7 +40,7 @@ def encoding(db: Db, key: bytes) -> str | None:
 
 
 def string_encoding(db: Db, key: bytes, value: bytes) -> str:
-    """The same for the string `value`."""
+    """Returns the encoding that Redis would use for `value`, the string at `key`."""
     if db.is_raw(key):
         return "raw"
     try:
@@ -56,8 +56,8 @@ def string_encoding(db: Db, key: bytes, value: bytes) -> str:
     group="generic",
     group_category=False,
     since="2.2.3",
-    complexity="That of the subcommand",
-    summary="Look at how a value is kept",
+    complexity="Varies by subcommand",
+    summary="Inspect how a value is stored",
 )
 def object_(db: Db, args: list[bytes], ctx: Context) -> Reply:
     reply: Reply = run_subcommand(db, args, ctx)
@@ -72,7 +72,7 @@ def object_(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO",
     group="generic",
     since="2.2.3",
-    summary="Tell how Redis would encode a value",
+    summary="Return the encoding that Redis would use for a value",
     tips="nondeterministic_output",
     syntax="key",
 )
@@ -89,7 +89,7 @@ def object_encoding(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO",
     group="generic",
     since="4.0.0",
-    summary="Tell how often a key is used, on a logarithmic scale",
+    summary="Return how often a key is accessed, on a logarithmic scale",
     tips="nondeterministic_output",
     syntax="key",
 )
@@ -109,7 +109,7 @@ def object_freq(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO",
     group="generic",
     since="2.2.3",
-    summary="Tell for how many seconds a key was not used",
+    summary="Return the number of seconds since a key was last used",
     tips="nondeterministic_output",
     syntax="key",
 )
@@ -129,7 +129,7 @@ def object_idletime(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO",
     group="generic",
     since="2.2.3",
-    summary="Tell how often Redis would share a value",
+    summary="Return the reference count that Redis would report for a value",
     tips="nondeterministic_output",
     syntax="key",
 )
@@ -146,8 +146,8 @@ def object_refcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     arity=-2,
     group="server",
     since="4.0.0",
-    complexity="That of the subcommand",
-    summary="Look at what takes memory",
+    complexity="Varies by subcommand",
+    summary="Inspect memory usage",
 )
 def memory(db: Db, args: list[bytes], ctx: Context) -> Reply:
     reply: Reply = run_subcommand(db, args, ctx)
@@ -162,7 +162,7 @@ def memory(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO",
     group="server",
     since="4.0.0",
-    summary="Tell how many bytes a key takes",
+    summary="Estimate the size of a key and its value in bytes",
     complexity="O(N) for N samples",
     syntax="key [SAMPLES count:integer]",
 )

@@ -1,7 +1,6 @@
-"""The commands about keys of any type: existence, deletion, expiry, and walks over the keyspace.
+"""The generic key commands: existence, deletion, expiry and iteration, and the removal of expired and evicted keys.
 
-Times are made absolute against `db.now_ms`, the stamp of the entry. SCAN's cursor is the next slot to visit (see
-`Keys.scan`). Also here is what the shard applies on its own: the removal of expired keys.
+Relative times are based on `db.now_ms`, the timestamp of the log entry. SCAN's cursor is the next slot to visit.
 """
 
 from __future__ import annotations
@@ -22,37 +21,37 @@ from respkv.reply import OK, Reply, Simple
 
 
 def expire_keys(db: Db, keys: list[bytes]) -> int:
-    """Removes those of `keys` whose expiry has passed at `db.now_ms`; returns how many. Of a timer's hash it removes
-    fields.
+    """Removes the `keys` that have expired at `db.now_ms`, and returns their number.
 
-    A key that got another value or expiry since the leader proposed its removal stays.
+    For the timer key of a hash, it removes the expired fields instead. A key whose value or expiry has changed since
+    the leader proposed its removal is kept.
     """
     count, fields_max = 0, timers.FIELDS_MAX
     for key in keys:
         hash_key = timed_key(key)
         if hash_key is None:
             count += db.remove_expired(key)
-        elif fields_max > 0:  # else it will ring again
+        elif fields_max > 0:  # otherwise the timer stays due and fires again
             fields_max -= timers.ring(db, hash_key, fields_max)
     return count
 
 
 def evict_keys(db: Db, keys: list[bytes]) -> int:
-    """Removes `keys`, which the leader has chosen, whatever they hold by now; returns how many were there."""
-    gone = list(filter(db.delete, keys))
-    for key in gone:
+    """Removes the `keys` that the leader chose to evict, even if they have changed. Returns how many existed."""
+    removed = list(filter(db.delete, keys))
+    for key in removed:
         db.notify(EVICTED, b"evicted", key)
-    return len(gone)
+    return len(removed)
 
 
 # --- existence ---
 
 
 def _delete(db: Db, keys: list[bytes]) -> int:
-    gone = list(filter(db.delete, keys))
-    for key in gone:
+    removed = list(filter(db.delete, keys))
+    for key in removed:
         db.notify(GENERIC, b"del", key)
-    return len(gone)
+    return len(removed)
 
 
 @command(
@@ -82,7 +81,7 @@ def del_(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="generic",
     since="4.0.0",
     summary="Delete keys, as DEL does",
-    complexity="O(1) a key",
+    complexity="O(1) per key",
     spread=fanout.COUNT_WRITE,
     tips="request_policy:multi_shard response_policy:agg_sum",
     syntax="key...",
@@ -104,7 +103,7 @@ def unlink(db: Db, args: list[bytes], ctx: Context) -> Reply:
     spread=fanout.COUNT_READ,
     tips="request_policy:multi_shard response_policy:agg_sum",
     syntax="key...",
-    history=("3.0.3 Takes several keys",),
+    history=("3.0.3 Accepts several keys",),
 )
 def exists(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return sum(map(db.exists, args[1:]))
@@ -139,7 +138,7 @@ def touch(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO",
     group="generic",
     since="1.0.0",
-    summary="Tell the type of a value",
+    summary="Return the type of a key's value",
     syntax="key",
 )
 def type_(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -150,7 +149,7 @@ def type_(db: Db, args: list[bytes], ctx: Context) -> Reply:
 # --- expiry ---
 
 _CONDITION = "[condition: NX | XX | GT | LT]@7.0.0"
-_CONDITION_HISTORY = ("7.0.0 Takes `NX`, `XX`, `GT` and `LT`",)
+_CONDITION_HISTORY = ("7.0.0 Accepts `NX`, `XX`, `GT` and `LT`",)
 
 
 def _expire(db: Db, args: list[bytes], name: str, unit_ms: int, base_ms: int) -> int:
@@ -198,7 +197,7 @@ def _expire_conditions(options: list[bytes]) -> set[bytes]:
     access="RW update",
     group="generic",
     since="1.0.0",
-    summary="Let a key expire after some seconds",
+    summary="Set a time to live for a key, in seconds",
     syntax="key seconds:integer " + _CONDITION,
     history=_CONDITION_HISTORY,
 )
@@ -214,7 +213,7 @@ def expire(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW update",
     group="generic",
     since="2.6.0",
-    summary="Let a key expire after some milliseconds",
+    summary="Set a time to live for a key, in milliseconds",
     syntax="key milliseconds:integer " + _CONDITION,
     history=_CONDITION_HISTORY,
 )
@@ -230,7 +229,7 @@ def pexpire(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW update",
     group="generic",
     since="1.2.0",
-    summary="Let a key expire at a Unix time in seconds",
+    summary="Expire a key at a Unix time in seconds",
     syntax="key unix-time-seconds:unix-time " + _CONDITION,
     history=_CONDITION_HISTORY,
 )
@@ -246,7 +245,7 @@ def expireat(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW update",
     group="generic",
     since="2.6.0",
-    summary="Let a key expire at a Unix time in milliseconds",
+    summary="Expire a key at a Unix time in milliseconds",
     syntax="key unix-time-milliseconds:unix-time " + _CONDITION,
     history=_CONDITION_HISTORY,
 )
@@ -262,7 +261,7 @@ def pexpireat(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW update",
     group="generic",
     since="2.2.0",
-    summary="Let a key never expire",
+    summary="Remove the expiry of a key",
     syntax="key",
 )
 def persist(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -274,7 +273,7 @@ def persist(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def _time(db: Db, key: bytes, base_ms: int, unit_ms: int) -> int:
-    """The expiry counted from `base_ms`, rounded to the unit; -1 without expiry, -2 without key."""
+    """Returns the expiry relative to `base_ms`, rounded to the unit; -1 if there is none, -2 if the key is missing."""
     at_ms = db.expire_at_ms(key)
     if at_ms == NO_EXPIRY:
         return -1 if db.exists(key) else -2
@@ -289,10 +288,10 @@ def _time(db: Db, key: bytes, base_ms: int, unit_ms: int) -> int:
     access="RO access",
     group="generic",
     since="1.0.0",
-    summary="Tell in how many seconds a key expires",
+    summary="Return the remaining time to live of a key, in seconds",
     tips="nondeterministic_output",
     syntax="key",
-    history=("2.8.0 Answers -2 for an absent key",),
+    history=("2.8.0 Returns -2 for a missing key",),
 )
 def ttl(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _time(db, args[1], db.now_ms, 1000)
@@ -306,10 +305,10 @@ def ttl(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="generic",
     since="2.6.0",
-    summary="Tell in how many milliseconds a key expires",
+    summary="Return the remaining time to live of a key, in milliseconds",
     tips="nondeterministic_output",
     syntax="key",
-    history=("2.8.0 Answers -2 for an absent key",),
+    history=("2.8.0 Returns -2 for a missing key",),
 )
 def pttl(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _time(db, args[1], db.now_ms, 1)
@@ -323,7 +322,7 @@ def pttl(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="generic",
     since="7.0.0",
-    summary="Tell the Unix time in seconds at which a key expires",
+    summary="Return the expiry of a key as a Unix time in seconds",
     syntax="key",
 )
 def expiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -338,7 +337,7 @@ def expiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="generic",
     since="7.0.0",
-    summary="Tell the Unix time in milliseconds at which a key expires",
+    summary="Return the expiry of a key as a Unix time in milliseconds",
     syntax="key",
 )
 def pexpiretime(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -371,7 +370,7 @@ def randomkey(db: Db, args: list[bytes], ctx: Context) -> Reply:
     categories="dangerous",
     summary="List the keys that match a pattern",
     spread=fanout.KEYS,
-    complexity="O(N) for N keys in all",
+    complexity="O(N) for N keys in total",
     tips="request_policy:all_shards nondeterministic_output_order",
     syntax="pattern",
 )
@@ -385,12 +384,12 @@ def keys(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="readonly",
     group="generic",
     since="2.8.0",
-    summary="Walk through the keys, some at a time",
+    summary="Scan the keyspace with a cursor",
     spread=fanout.SCAN,
-    complexity="O(1) for a call, O(N) to walk through N keys",
+    complexity="O(1) per call, O(N) to scan all N keys",
     tips="nondeterministic_output request_policy:special",
     syntax="cursor:integer [MATCH pattern] [COUNT count:integer] [TYPE type@6.0.0]",
-    history=("6.0.0 Takes `TYPE`",),
+    history=("6.0.0 Accepts `TYPE`",),
 )
 def scan(db: Db, args: list[bytes], ctx: Context) -> Reply:
     cursor = scan_cursor(args[1])
@@ -419,7 +418,7 @@ def dbsize(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 _FLUSH_SYNTAX = "[async: ASYNC@4.0.0 | SYNC@6.2.0]"
-_FLUSH_HISTORY = ("4.0.0 Takes `ASYNC`", "6.2.0 Takes `SYNC`")
+_FLUSH_HISTORY = ("4.0.0 Accepts `ASYNC`", "6.2.0 Accepts `SYNC`")
 
 
 def _check_flush(args: list[bytes]) -> None:

@@ -1,7 +1,6 @@
-"""SORT and SORT_RO: lists, sets and sorted sets in another order, and what other keys say of their elements.
+"""SORT and SORT_RO for lists, sets and sorted sets.
 
-Elements that compare as equal come in the order of their bytes if numbers were compared, else in that of the
-collection. Texts are compared byte by byte.
+Strings are compared bytewise. Ties are broken bytewise in a numeric sort, and by collection order otherwise.
 """
 
 from __future__ import annotations
@@ -26,16 +25,16 @@ from respkv.reply import Reply, RespError
 from respkv.reply_limit import Meter
 
 _FLAGS = ("RO", "access")
-_PATTERN_KEYS = KeySpec(0, 0, 0, _FLAGS, "The keys that `BY` and `GET` name after each element")
-_STORE_KEY = KeySpec(0, 0, 0, ("OW", "update"), "The key behind `STORE`, wherever that stands")
+_PATTERN_KEYS = KeySpec(0, 0, 0, _FLAGS, "The keys that the `BY` and `GET` patterns derive from each element")
+_STORE_KEY = KeySpec(0, 0, 0, ("OW", "update"), "The key after `STORE`, which has no fixed position")
 _COMPLEXITY = "O(N+M*log(M)) for N elements of which M are returned"
 SORTS: Final = frozenset(("sort", "sort_ro"))
 _ARGUMENTS: Final = {b"ASC": 0, b"DESC": 0, b"ALPHA": 0, b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1}
-_SHORT_DIGITS: Final = 300  # all numbers of so many digits fit into a double
+_SHORT_DIGITS: Final = 300  # a number with fewer digits cannot overflow a double
 
 
 def _options(args: Sequence[bytes], *, may_store: bool) -> Iterator[tuple[bytes, Any]]:
-    """Each option with its argument, or with its numbers. Raises RespError when it comes to one that is wrong."""
+    """Yields each option with its argument (two integers for LIMIT). Raises RespError on reaching an invalid one."""
     at = 2
     while at < len(args):
         name = args[at].upper()
@@ -50,8 +49,10 @@ def _options(args: Sequence[bytes], *, may_store: bool) -> Iterator[tuple[bytes,
 
 
 def reaching_option(command_name: str, args: Sequence[bytes]) -> str | None:
-    """The first option that has SORT read keys that are not among its arguments: BY or GET. None if there is none, if
-    the command is refused for what stands before it, and for all other commands."""
+    """Returns the first option, BY or GET, that makes SORT read keys that are not among its arguments.
+
+    Returns None if there is none, if an earlier option is invalid, or if the command is not SORT or SORT_RO.
+    """
     if command_name not in SORTS:
         return None
     try:
@@ -64,7 +65,7 @@ def reaching_option(command_name: str, args: Sequence[bytes]) -> str | None:
 
 
 class _Order:
-    """What the options ask for. `by` is None if the elements themselves are compared."""
+    """The parsed options of SORT. `by` is None if the elements themselves are compared."""
 
     def __init__(self, args: Sequence[bytes], *, may_store: bool) -> None:
         self.descends = self.alpha = False
@@ -88,14 +89,14 @@ class _Order:
             else:
                 self.target = word
 
-    def part_of(self, length: int) -> tuple[int, int]:
-        """What LIMIT leaves of so many elements: the first position, and the one behind the last."""
+    def limit_range(self, length: int) -> tuple[int, int]:
+        """Returns the half-open range that LIMIT selects from `length` elements."""
         start = min(max(self.offset, 0), length)
         return start, length if self.count < 0 else min(start + self.count, length)
 
 
-def _part(value: ListValue | SetValue | SortedSetValue, start: int, stop: int) -> list[bytes]:
-    """Elements in the order of the collection. Sets, which have none, have that of their bytes."""
+def _slice(value: ListValue | SetValue | SortedSetValue, start: int, stop: int) -> list[bytes]:
+    """Returns a range of elements in collection order. Sets, which are unordered, are sorted bytewise."""
     if isinstance(value, ListValue):
         return value.slice(start, stop)
     if isinstance(value, SortedSetValue):
@@ -104,38 +105,38 @@ def _part(value: ListValue | SetValue | SortedSetValue, start: int, stop: int) -
 
 
 def _elements(db: Db, key: bytes, order: _Order) -> list[bytes]:
-    """The elements of `key` that are asked for, in order. Raises RespError."""
+    """Returns the selected elements of `key` in the requested order. Raises RespError."""
     value = db.any_collection(key)
     if value is None and not db.exists(key):
         return []
     if not isinstance(value, ListValue | SetValue | SortedSetValue):
         raise errors.wrong_type()
     length = len(value)
-    start, stop = order.part_of(length)
+    start, stop = order.limit_range(length)
     if not order.sorts:
-        return _part(value, length - stop, length - start)[::-1] if order.descends else _part(value, start, stop)
-    elements = _part(value, 0, length)
+        return _slice(value, length - stop, length - start)[::-1] if order.descends else _slice(value, start, stop)
+    elements = _slice(value, 0, length)
     weights = elements if order.by is None else _look_up(db, order.by, elements, Meter())
     weight_of: Callable[[int], Any]
     if not order.alpha:
         numbers = _numbers(db, weights)
 
-        def weight_of(place: int) -> tuple[float, bytes]:
-            return numbers[place], elements[place]
+        def weight_of(index: int) -> tuple[float, bytes]:
+            return numbers[index], elements[index]
 
     elif order.by is None:
         weight_of = elements.__getitem__
     else:
 
-        def weight_of(place: int) -> tuple[bool, bytes | None]:
-            return weights[place] is not None, weights[place]
+        def weight_of(index: int) -> tuple[bool, bytes | None]:
+            return weights[index] is not None, weights[index]
 
-    places = sorted_in_pieces(range(length), db.pages.check, weight_of, descends=order.descends)
-    return mapped_in_pieces(elements.__getitem__, places[start:stop], db.pages.check)
+    indexes = sorted_in_pieces(range(length), db.pages.check, weight_of, descends=order.descends)
+    return mapped_in_pieces(elements.__getitem__, indexes[start:stop], db.pages.check)
 
 
 def _numbers(db: Db, texts: Sequence[bytes | None]) -> list[float]:
-    """As strtod(3) reads them, up to a NUL; what is absent or empty is 0. Raises RespError."""
+    """Parses sort weights as strtod(3) does, up to a NUL. A missing or empty weight is 0. Raises RespError."""
     try:
         return mapped_in_pieces(_number, texts, db.pages.check)
     except RespError:
@@ -150,16 +151,18 @@ def _number(text: bytes | None) -> float:
 
 
 def _look_up(db: Db, pattern: bytes, elements: Sequence[bytes], meter: Meter) -> Sequence[bytes | None]:
-    """What the keys hold that `pattern` names with each element in the place of its `*`: strings, or behind `->` a
-    field of hashes. `#` is the element itself. Raises RespError at the reply size limit."""
+    """Substitutes each element for the `*` in `pattern`, and returns the values of the resulting keys.
+
+    A `->field` suffix selects a hash field, and `#` is the element itself. Raises RespError at the reply size limit.
+    """
     db.pages.check()
     if pattern == b"#":
         meter.add_strings(elements)
         return elements
-    before, star, behind = pattern.partition(b"*")
-    after, _, field = behind.partition(b"->")
+    before, star, rest = pattern.partition(b"*")
+    after, _, field = rest.partition(b"->")
     if not field:
-        after = behind
+        after = rest
     if not star or len(before) + len(after) > KEY_BYTES_MAX:
         return meter.collect([None] * len(elements))
     found: list[bytes | None] = []
@@ -169,7 +172,7 @@ def _look_up(db: Db, pattern: bytes, elements: Sequence[bytes], meter: Meter) ->
 
 
 def _value(db: Db, key: bytes, field: bytes) -> bytes | None:
-    if len(key) > KEY_BYTES_MAX or key.startswith(RESERVED):  # no client's
+    if len(key) > KEY_BYTES_MAX or key.startswith(RESERVED):  # clients cannot create such a key
         return None
     db.require_certainty(key)
     if not field:
@@ -189,7 +192,7 @@ def _sort(db: Db, key: bytes, order: _Order) -> list[bytes | None]:
 
 
 def _sort_keys(args: Sequence[bytes]) -> list[bytes]:
-    """The key to sort, and that of the last STORE, wherever it is."""
+    """Returns the source key and the destination of the last STORE option."""
     keys = list(args[1:2])
     at, target = 2, None
     while at < len(args):
@@ -212,7 +215,7 @@ def _sort_keys(args: Sequence[bytes]) -> list[bytes]:
     since="1.0.0",
     categories="set sortedset list dangerous",
     complexity=_COMPLEXITY,
-    summary="Sort a list, a set or a sorted set, or what other keys say of its elements",
+    summary="Sort a list, set or sorted set, optionally by the values of other keys",
     syntax="key [BY pattern#1] [LIMIT (offset_count: offset:integer count:integer)] [GET pattern#1]... "
     "[order: ASC | DESC] [sorting=ALPHA] [STORE destination:key#2]",
 )
@@ -235,7 +238,7 @@ def sort(db: Db, args: list[bytes], ctx: Context) -> Reply:
     since="7.0.0",
     categories="set sortedset list dangerous",
     complexity=_COMPLEXITY,
-    summary="Sort as SORT does, and store nothing",
+    summary="Sort as SORT does, without the STORE option",
     syntax="key [BY pattern#1] [LIMIT (offset_count: offset:integer count:integer)] [GET pattern#1]... "
     "[order: ASC | DESC] [sorting=ALPHA]",
 )

@@ -1,8 +1,7 @@
-"""Keys under other names, in other databases and in other servers: RENAME, RENAMENX, MOVE, COPY, SWAPDB, DUMP,
-RESTORE.
+"""The commands that move or serialize keys: RENAME, RENAMENX, MOVE, COPY, SWAPDB, DUMP and RESTORE.
 
-The payload is that of `respkv.keyspace.rdb`: Redis reads ours, and we read Redis's. RESTORE's IDLETIME is kept until
-the node stops, FREQ while the policy of `maxmemory` is one that counts uses.
+Payloads (`respkv.keyspace.rdb`) are interchangeable with Redis's. RESTORE's IDLETIME lasts until the node stops, and
+its FREQ as long as `maxmemory-policy` is an LFU policy.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ RESTORED_ITEMS_MAX = 12_000_000
 
 
 def _rename(db: Db, args: list[bytes], *, only_new: bool) -> bool:
-    """Whether the key has its new name now. Raises RespError (no such key)."""
+    """Renames a key. Returns False if `only_new` is set and the target exists. Raises RespError (no such key)."""
     source, target = args[1], args[2]
     if not db.exists(source):
         raise errors.no_such_key()
@@ -50,7 +49,7 @@ def _rename(db: Db, args: list[bytes], *, only_new: bool) -> bool:
     keys=(1, 2, 1),
     group="generic",
     since="1.0.0",
-    summary="Give a key another name",
+    summary="Change the name of a key",
     key_specs=(KeySpec(1, 0, 1, ("RW", "access", "delete")), KeySpec(2, 0, 1, ("OW", "update"))),
     syntax="key newkey:key#1",
 )
@@ -67,9 +66,9 @@ def rename(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="generic",
     since="1.0.0",
     key_specs=(KeySpec(1, 0, 1, ("RW", "access", "delete")), KeySpec(2, 0, 1, ("OW", "insert"))),
-    summary="Give a key another name unless that is taken",
+    summary="Change the name of a key unless the new name exists",
     syntax="key newkey:key#1",
-    history=("3.2.0 Answers 0 instead of an error for two equal names",),
+    history=("3.2.0 Returns 0 instead of an error if both names are equal",),
 )
 def renamenx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return int(_rename(db, args, only_new=True))
@@ -88,14 +87,14 @@ def renamenx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     rewrites=True,
 )
 def move(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    key, there = args[1], db.database(database(args[2]))
-    if there is db:
+    key, target_db = args[1], db.database(database(args[2]))
+    if target_db is db:
         raise errors.same_object()
-    if not db.exists(key) or there.exists(key):
+    if not db.exists(key) or target_db.exists(key):
         return 0
-    db.rename(key, key, there)
+    db.rename(key, key, target_db)
     db.notify(GENERIC, b"move_from", key)
-    there.notify(GENERIC, b"move_to", key)
+    target_db.notify(GENERIC, b"move_to", key)
     return 1
 
 
@@ -106,7 +105,7 @@ def move(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="server",
     since="4.0.0",
     categories="keyspace dangerous",
-    summary="Swap two databases that do not hold many keys",
+    summary="Swap two small databases",
     spread=FLUSH,
     complexity="O(N) for N keys in both",
     syntax="index1:integer index2:integer",
@@ -117,14 +116,14 @@ def swapdb(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if first is second:
         return OK
     if len(first.keys) + len(second.keys) > SWAPPED_MAX:
-        raise errors.generic(f"SWAPDB writes every key again, and takes no more than {SWAPPED_MAX} of them")
+        raise errors.generic(f"SWAPDB rewrites every key and is limited to {SWAPPED_MAX} keys")
     for key in {*first.keys, *second.keys}:
         if not second.exists(key):
             first.rename(key, key, second)
         elif not first.exists(key):
             second.rename(key, key, first)
         else:
-            first.rename(key, RESERVED)  # which no client can name
+            first.rename(key, RESERVED)  # a temporary name that clients cannot use
             second.rename(key, key, first)
             first.rename(RESERVED, key, second)
     return OK
@@ -144,22 +143,22 @@ def swapdb(db: Db, args: list[bytes], ctx: Context) -> Reply:
 )
 def copy(db: Db, args: list[bytes], ctx: Context) -> Reply:
     source, target = args[1], args[2]
-    there, replace = db, False
+    target_db, replace = db, False
     words = iter(args[3:])
     for word in words:
         number = None
         if word.upper() == b"REPLACE":
             replace = True
         elif word.upper() == b"DB" and (number := next(words, None)) is not None:
-            there = db.database(database(number))
+            target_db = db.database(database(number))
         else:
             raise errors.syntax()
-    if source == target and there is db:
+    if source == target and target_db is db:
         raise errors.same_object()
-    if not db.exists(source) or (not replace and there.exists(target)):
+    if not db.exists(source) or (not replace and target_db.exists(target)):
         return 0
-    db.copy(source, target, there)
-    there.notify(GENERIC, b"copy_to", target)
+    db.copy(source, target, target_db)
+    target_db.notify(GENERIC, b"copy_to", target)
     return 1
 
 
@@ -171,7 +170,7 @@ def copy(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="generic",
     since="2.6.0",
-    summary="Pack a value for RESTORE",
+    summary="Serialize a value for RESTORE",
     tips="nondeterministic_output",
     complexity="O(1) to find the key, then O(N) for N bytes",
     syntax="key",
@@ -187,7 +186,7 @@ def dump(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 class _Options(NamedTuple):
-    """What stands behind the payload of RESTORE. `idle_s` and `frequency` -1: not given."""
+    """The options of RESTORE. `idle_s` and `frequency` are -1 if they are not given."""
 
     replace: bool = False
     absolute: bool = False
@@ -196,7 +195,7 @@ class _Options(NamedTuple):
 
 
 def _restore_options(args: list[bytes]) -> _Options:
-    """Raises RespError."""
+    """Parses the options of RESTORE. Raises RespError."""
     options = _Options()
     words = iter(args[4:])
     for word in words:
@@ -239,11 +238,11 @@ _RESTORE_SYNTAX = (
     "key ttl:integer serialized-value [REPLACE@3.0.0] [ABSTTL@5.0.0] [IDLETIME seconds:integer@5.0.0] "
     "[FREQ frequency:integer@5.0.0]"
 )
-_RESTORE_COMPLEXITY = "O(1) to make the key, then O(N) for N bytes"
+_RESTORE_COMPLEXITY = "O(1) to create the key, then O(N) for N bytes"
 _RESTORE_HISTORY = (
-    "3.0.0 Takes `REPLACE`",
-    "5.0.0 Takes `ABSTTL`",
-    "5.0.0 Takes `IDLETIME` and `FREQ`",
+    "3.0.0 Accepts `REPLACE`",
+    "5.0.0 Accepts `ABSTTL`",
+    "5.0.0 Accepts `IDLETIME` and `FREQ`",
 )
 
 
@@ -256,7 +255,7 @@ _RESTORE_HISTORY = (
     group="generic",
     since="2.6.0",
     categories="dangerous",
-    summary="Make a key from a payload of DUMP",
+    summary="Create a key from a DUMP payload",
     complexity=_RESTORE_COMPLEXITY,
     syntax=_RESTORE_SYNTAX,
     history=_RESTORE_HISTORY,
@@ -299,7 +298,7 @@ def restore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="server",
     since="3.0.0",
     categories="keyspace dangerous",
-    summary="Do the same as RESTORE, for tools that move slots",
+    summary="Run RESTORE on behalf of a slot migration tool",
     complexity=_RESTORE_COMPLEXITY,
     syntax=_RESTORE_SYNTAX,
     history=_RESTORE_HISTORY,

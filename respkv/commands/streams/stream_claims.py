@@ -1,4 +1,4 @@
-"""Pending entries that change hands: XCLAIM, XAUTOCLAIM and XNACK."""
+"""The commands that change the owner of pending entries: XCLAIM, XAUTOCLAIM and XNACK."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from respkv import errors
 from respkv.commands.core.args import INT_MAX, at_least, integer, integer_else
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import command
-from respkv.commands.streams.stream_groups import find_group, now_ms_of, see
-from respkv.commands.streams.stream_ids import parse_id, parse_start, shown
+from respkv.commands.streams.stream_groups import find_group, now_ms_of, touch_consumer
+from respkv.commands.streams.stream_ids import format_id, parse_id, parse_start
 from respkv.commands.streams.streams import entry_reply
 from respkv.errors import quoted
 from respkv.keyspace.collections.rows import ID_MIN
@@ -20,12 +20,12 @@ from respkv.keyspace.db import Db
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import Meter
 
-_ATTEMPTS: Final = 10  # so many pending entries are looked at by XAUTOCLAIM for each that it may claim
-_CLAIMED: Final = 100
+_ATTEMPTS: Final = 10  # XAUTOCLAIM examines up to this many pending entries per entry that it may claim
+_DEFAULT_COUNT: Final = 100
 
 
 class _Claim(NamedTuple):
-    """The options of XCLAIM. `delivered_ms` and `deliveries` None: now, and one more."""
+    """The IDs and options of XCLAIM. If None, `delivered_ms` means now, and `deliveries` means an increment."""
 
     ids: list[bytes]
     delivered_ms: int | None = None
@@ -36,7 +36,7 @@ class _Claim(NamedTuple):
 
     @classmethod
     def parse(cls, words: Sequence[bytes], now_ms: int) -> _Claim:
-        """Raises RespError."""
+        """Parses the arguments after `min-idle-time`. Raises RespError."""
         found = cls([])
         at = 0
         while at < len(words):
@@ -77,7 +77,7 @@ class _Claim(NamedTuple):
     access="RW update",
     group="stream",
     since="5.0.0",
-    summary="Give pending entries to another consumer",
+    summary="Transfer pending entries to another consumer",
     tips="nondeterministic_output",
     complexity="O(log N) for N pending entries",
     syntax="key group consumer min-idle-time id... [IDLE ms:integer] [TIME unix-time-milliseconds:unix-time] "
@@ -101,14 +101,14 @@ def xclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
         if pending is None:
             if not claim.force:
                 continue
-            pending = Pending(entry_id, args[3], 0, 1)  # it counts as delivered already, and this comes on top
+            pending = Pending(entry_id, args[3], 0, 1)  # counts as delivered once before this claim
         elif idle_ms > 0 and now_ms - pending.delivered_ms < idle_ms:
             continue
-        see(db, stream, group, args[3], args[1], active=True)
+        touch_consumer(db, stream, group, args[3], args[1], active=True)
         deliveries = pending.deliveries + (not claim.only_ids) if claim.deliveries is None else claim.deliveries
         delivered_ms = now_ms if claim.delivered_ms is None else claim.delivered_ms
         stream.set_pending(group, Pending(entry_id, args[3], delivered_ms, deliveries))
-        found.append(shown(entry_id) if claim.only_ids else meter.add(entry_reply(entry)))
+        found.append(format_id(entry_id) if claim.only_ids else meter.add(entry_reply(entry)))
     return found
 
 
@@ -120,15 +120,15 @@ def xclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW delete",
     group="stream",
     since="6.2.0",
-    summary="Give another consumer entries that have been pending for long",
+    summary="Transfer idle pending entries to another consumer",
     tips="nondeterministic_output",
     complexity="O(1) if COUNT is small",
     syntax="key group consumer min-idle-time start [COUNT count:integer] [justid=JUSTID]",
-    history=("7.0.0 Tells which pending entries are deleted",),
+    history=("7.0.0 Reports the pending entries that were deleted",),
 )
 def xautoclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
     idle_ms = integer_else(args[4], "Invalid min-idle-time argument for XAUTOCLAIM")
-    start, count, only_ids = parse_start(args[5]), _CLAIMED, False
+    start, count, only_ids = parse_start(args[5]), _DEFAULT_COUNT, False
     words = iter(args[6:])
     for word in words:
         number = None
@@ -144,29 +144,29 @@ def xautoclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
     now_ms = now_ms_of(db)
     claimed: list[Reply] = []
     deleted: list[Reply] = []
-    looked_at = list(islice(stream.pending(group, start), count * _ATTEMPTS + 1))
-    following, meter = b"0-0", Meter()
-    for place, pending in enumerate(looked_at):
-        if place == count * _ATTEMPTS or len(claimed) + len(deleted) == count:
-            following = shown(pending.id)
+    examined = list(islice(stream.pending(group, start), count * _ATTEMPTS + 1))
+    next_id, meter = b"0-0", Meter()
+    for index, pending in enumerate(examined):
+        if index == count * _ATTEMPTS or len(claimed) + len(deleted) == count:
+            next_id = format_id(pending.id)
             break
         entry = stream.entry(pending.id)
         if entry is None:
             stream.acknowledge(group, pending.id)
-            deleted.append(shown(pending.id))
+            deleted.append(format_id(pending.id))
         elif idle_ms <= 0 or now_ms - pending.delivered_ms >= idle_ms:
-            see(db, stream, group, args[3], args[1], active=True)
+            touch_consumer(db, stream, group, args[3], args[1], active=True)
             deliveries = pending.deliveries + (not only_ids)
             stream.set_pending(group, Pending(pending.id, args[3], now_ms, deliveries))
-            claimed.append(shown(pending.id) if only_ids else meter.add(entry_reply(entry)))
-    return [following, claimed, deleted]
+            claimed.append(format_id(pending.id) if only_ids else meter.add(entry_reply(entry)))
+    return [next_id, claimed, deleted]
 
 
 # --- XNACK ---
 
 
 class _Release(NamedTuple):
-    """The arguments of XNACK behind its mode."""
+    """The arguments of XNACK that follow its mode."""
 
     ids: list[bytes]
     deliveries: int | None
@@ -174,7 +174,7 @@ class _Release(NamedTuple):
 
 
 def _release_of(words: Sequence[bytes]) -> _Release:
-    """Raises RespError."""
+    """Parses the arguments of XNACK that follow its mode. Raises RespError."""
     ids: Sequence[bytes] = ()
     deliveries, force, at = None, False, 0
     while at < len(words):
@@ -206,13 +206,13 @@ def _release_of(words: Sequence[bytes]) -> _Release:
     access="RW update",
     group="stream",
     since="8.8.0",
-    summary="Give pending entries back, for whoever claims them next",
-    complexity="O(1) an entry",
+    summary="Release pending entries so that any consumer can claim them",
+    complexity="O(1) per entry",
     syntax="key group (mode: SILENT | FAIL | FATAL) IDS (ids: numids:integer id...) [RETRYCOUNT count:integer] "
     "[force=FORCE]",
 )
 def xnack(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    """SILENT: as if they had not been delivered; FAIL: that counts; FATAL: as often as can be."""
+    """Releases pending entries. SILENT decrements the delivery count, FAIL keeps it, and FATAL maximizes it."""
     stream, group = find_group(db, args[1], args[2])
     mode = args[3].upper()
     if mode not in (b"SILENT", b"FAIL", b"FATAL"):

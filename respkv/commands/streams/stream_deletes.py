@@ -1,4 +1,4 @@
-"""Entries that are removed one by one, with or without what groups know of them: XDEL, XDELEX and XACKDEL."""
+"""The commands that delete individual stream entries: XDEL, XDELEX and XACKDEL."""
 
 from __future__ import annotations
 
@@ -16,8 +16,11 @@ from respkv.keyspace.events import STREAM
 from respkv.reply import Reply
 
 REFERENCES: Final = frozenset((b"KEEPREF", b"DELREF", b"ACKED"))
-"""What becomes of entries that groups have pending: they stay pending; they no longer are; or nothing is removed that a
-group has not read and acknowledged."""
+"""The policies for deleting entries that groups still reference.
+
+KEEPREF leaves them pending, DELREF removes them from the pending lists, and ACKED deletes only entries that every group
+has read and acknowledged.
+"""
 REFERENCES_SYNTAX: Final = "[condition: KEEPREF | DELREF | ACKED]@8.2.0"
 
 
@@ -29,8 +32,8 @@ REFERENCES_SYNTAX: Final = "[condition: KEEPREF | DELREF | ACKED]@8.2.0"
     access="RW delete",
     group="stream",
     since="5.0.0",
-    summary="Remove entries of a stream",
-    complexity="O(1) an entry",
+    summary="Delete entries from a stream",
+    complexity="O(1) per entry",
     syntax="key id...",
 )
 def xdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -44,7 +47,7 @@ def xdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def _ids_of(args: Sequence[bytes], at: int) -> tuple[bytes, Sequence[bytes]]:
-    """Of XDELEX and XACKDEL: one of `REFERENCES`, and the ids. Raises RespError."""
+    """Parses the reference policy (one of `REFERENCES`) and the IDs of XDELEX or XACKDEL. Raises RespError."""
     references, ids = b"", args[:0]
     while at < len(args):
         name, left = args[at].upper(), len(args) - at - 1
@@ -77,12 +80,12 @@ _ABSENT: Final = -1
     access="RW delete",
     group="stream",
     since="8.2.0",
-    summary="Remove entries of a stream, and what groups know of them",
-    complexity="O(1) an entry",
+    summary="Delete stream entries, with a policy for references from consumer groups",
+    complexity="O(1) per entry",
     syntax=f"key {REFERENCES_SYNTAX} IDS (ids: numids:integer id...)",
 )
 def xdelex(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    """Of each entry: 1 if it was removed, -1 if there was none, 2 if a group is not done with it."""
+    """Returns for each entry 1 if it was deleted, -1 if it did not exist, or 2 if a group still needs it."""
     references, ids = _ids_of(args, 2)
     stream = db.collection(StreamValue, args[1])
     if stream is None:
@@ -108,13 +111,12 @@ def xdelex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW update delete",
     group="stream",
     since="8.2.0",
-    summary="Tell that a consumer is done with entries, and remove them",
-    complexity="O(1) an entry",
+    summary="Acknowledge stream entries and delete them",
+    complexity="O(1) per entry",
     syntax=f"key group {REFERENCES_SYNTAX} IDS (ids: numids:integer id...)",
 )
 def xackdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    """Of each entry: 1 if it was pending and is removed, -1 if it was not pending, 2 if another group is not done with
-    it."""
+    """Returns for each entry 1 if it was deleted, -1 if it was not pending, or 2 if another group still needs it."""
     references, ids = _ids_of(args, 3)
     stream = db.collection(StreamValue, args[1])
     group = None if stream is None else stream.group(args[2])

@@ -1,4 +1,4 @@
-"""Groups of consumers that share the entries of a stream."""
+"""The consumer group commands: XREADGROUP, XACK, XPENDING and XGROUP."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from respkv import errors
 from respkv.commands.core.args import INT_MAX, integer
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import KeySpec, command, run_subcommand
-from respkv.commands.streams.stream_ids import after, parse_bound, parse_end, parse_id, parse_start, shown
+from respkv.commands.streams.stream_ids import after, format_id, parse_bound, parse_end, parse_id, parse_start
 from respkv.commands.streams.streams import Reading, entry_reply, first_id, metered, read_reply, reading_of
 from respkv.errors import quoted
 from respkv.keyspace.collections.rows import ID_MIN
@@ -30,13 +30,13 @@ def now_ms_of(db: Db) -> int:
 
 
 def _no_group(key: bytes, group: bytes, suffix: str = "") -> RespError:
-    """`key`: as clients call it, or as it is stored."""
+    """Returns the NOGROUP error. `key` may be the client's name for the key or the stored one."""
     shown_key = quoted(client_key(key)[1])
     return RespError(f"NOGROUP No such key '{shown_key}' or consumer group '{quoted(group)}'{suffix}")
 
 
 def find_group(db: Db, key: bytes, name: bytes, suffix: str = "") -> tuple[StreamValue, Group]:
-    """Raises RespError."""
+    """Returns the stream at `key` and its group `name`. Raises RespError (NOGROUP, WRONGTYPE)."""
     stream = db.collection(StreamValue, key)
     group = None if stream is None else stream.group(name)
     if stream is None or group is None:
@@ -44,7 +44,7 @@ def find_group(db: Db, key: bytes, name: bytes, suffix: str = "") -> tuple[Strea
     return stream, group
 
 
-# --- what a group has read ---
+# --- the read position of a group ---
 
 
 def has_gaps(stream: StreamValue, start: bytes) -> bool:
@@ -54,7 +54,7 @@ def has_gaps(stream: StreamValue, start: bytes) -> bool:
 
 
 def entries_up_to(stream: StreamValue, entry_id: bytes) -> int | None:
-    """How many entries that were ever added have an id up to this one; None if that cannot be known."""
+    """Returns the number of entries ever added with an ID up to `entry_id`, or None if it cannot be determined."""
     added, length = stream.entries_added, len(stream)
     if not added or (not length and entry_id <= stream.last_id):
         return added
@@ -69,10 +69,10 @@ def entries_up_to(stream: StreamValue, entry_id: bytes) -> int | None:
 
 
 def lag(stream: StreamValue, group: Group) -> int | None:
-    """How many entries the group has still to read; None if that cannot be known."""
+    """Returns the number of entries that the group has yet to read, or None if it cannot be determined."""
     if not stream.entries_added or not len(stream):
         return 0
-    if max(group.last_id, stream.max_deleted_id) < first_id(stream):  # all that it has read was trimmed
+    if max(group.last_id, stream.max_deleted_id) < first_id(stream):  # everything that it has read was trimmed
         return len(stream)
     read = group.entries_read
     if read is None or has_gaps(stream, group.last_id):
@@ -80,8 +80,8 @@ def lag(stream: StreamValue, group: Group) -> int | None:
     return None if read is None else stream.entries_added - read
 
 
-def _having_read(stream: StreamValue, group: Group, entry_id: bytes, first: bytes) -> Group:
-    """The group after this entry, the next one, was delivered to it. `first` is the id of the stream's first entry."""
+def _advance(stream: StreamValue, group: Group, entry_id: bytes, first: bytes) -> Group:
+    """Returns the group after the delivery of its next entry, `entry_id`. `first` is the stream's first ID."""
     if group.entries_read is not None and group.last_id >= first and not has_gaps(stream, group.last_id):
         read: int | None = min(group.entries_read + 1, INT_MAX)
     else:
@@ -89,10 +89,13 @@ def _having_read(stream: StreamValue, group: Group, entry_id: bytes, first: byte
     return group._replace(last_id=entry_id, entries_read=read)
 
 
-def see(
+def touch_consumer(
     db: Db, stream: StreamValue, group: Group, name: bytes, key: bytes, *, refresh: bool = True, active: bool = False
 ) -> bool:
-    """Makes the consumer if it is new (whether it was), and notes that it is there, or that it was given entries."""
+    """Creates the consumer if necessary, and returns whether it is new.
+
+    `refresh` updates the seen time of an existing consumer, and `active` also its active time.
+    """
     now_ms, known = now_ms_of(db), stream.consumer(group, name)
     active_ms = now_ms if active else 0 if known is None else known.active_ms
     if known is None or (refresh and known != (name, now_ms, active_ms)):
@@ -109,7 +112,7 @@ def see(
     group="stream",
     since="5.0.0",
     key_specs=(KeySpec(4, -1, 1, ("RO", "access"), keyword="STREAMS"),),
-    summary="Read entries of streams that no consumer of the group was given yet, or wait for one",
+    summary="Read stream entries as a member of a consumer group, optionally blocking",
     complexity="O(M) for M entries returned",
     syntax="GROUP (group_consumer: group consumer) [COUNT count:integer] [BLOCK milliseconds:integer] "
     "[CLAIM min-idle-time:integer@8.4.0] [noack=NOACK] STREAMS (streams: key... id...)",
@@ -135,27 +138,27 @@ def xreadgroup(db: Db, args: list[bytes], ctx: Context) -> Reply:
         db.suspender.check()
         stream, group = find_group(db, key, name)
         if last is not None:
-            see(db, stream, group, reading.consumer, key)
+            touch_consumer(db, stream, group, reading.consumer, key)
             found.append((key, _history(db, stream, group, reading, after(last), meter)))
             continue
         first, limit = after(group.last_id), reading.limit or None
-        claimed = [] if reading.claim_ms is None else _idle(db, stream, group, reading.claim_ms, limit, meter)
+        claimed = [] if reading.claim_ms is None else _idle_entries(db, stream, group, reading.claim_ms, limit, meter)
         entries = [] if first is None else stream.entries(first)
-        given = list(metered(islice(entries, limit and limit - len(claimed)), meter))
-        if not claimed and not given:
+        delivered = list(metered(islice(entries, limit and limit - len(claimed)), meter))
+        if not claimed and not delivered:
             continue
-        see(db, stream, group, reading.consumer, key, active=True)
+        touch_consumer(db, stream, group, reading.consumer, key, active=True)
         replies: list[Reply] = [_claim(db, stream, group, reading.consumer, *each) for each in claimed]
-        _give(db, stream, group, reading.consumer, given, acknowledged=reading.acknowledges)
-        never: tuple[int, ...] = () if reading.claim_ms is None else (0, 0)
-        found.append((key, replies + [[*entry_reply(entry), *never] for entry in given]))
+        _deliver(db, stream, group, reading.consumer, delivered, acknowledged=reading.acknowledges)
+        claim_fields: tuple[int, ...] = () if reading.claim_ms is None else (0, 0)
+        found.append((key, replies + [[*entry_reply(entry), *claim_fields] for entry in delivered]))
     return read_reply(found)
 
 
-def _idle(
+def _idle_entries(
     db: Db, stream: StreamValue, group: Group, idle_ms: int, limit: int | None, meter: Meter
 ) -> list[tuple[Entry, Pending]]:
-    """Pending entries that were delivered so long ago, the longest first, as far as they are still there."""
+    """Returns the pending entries that still exist and have been idle for at least `idle_ms`, longest idle first."""
     latest_ms = now_ms_of(db) - idle_ms
     due = sorted((each for each in stream.pending(group) if each.delivered_ms <= latest_ms), key=_delivered)
     entries = ((stream.entry(each.id), each) for each in due)
@@ -172,18 +175,18 @@ def _delivered(pending: Pending) -> int:
 
 
 def _claim(db: Db, stream: StreamValue, group: Group, consumer: bytes, entry: Entry, pending: Pending) -> Reply:
-    """Gives it to this consumer; tells for how long it was idle, and how often it was delivered."""
+    """Transfers a pending entry to `consumer`. Returns the entry with its idle time and previous delivery count."""
     now_ms = now_ms_of(db)
     stream.set_pending(group, Pending(entry.id, consumer, now_ms, pending.deliveries + 1))
     return [*entry_reply(entry), max(0, now_ms - pending.delivered_ms), pending.deliveries]
 
 
-def _give(
+def _deliver(
     db: Db, stream: StreamValue, group: Group, consumer: bytes, entries: list[Entry], *, acknowledged: bool
 ) -> None:
     first = first_id(stream)
     for entry in entries:
-        group = _having_read(stream, group, entry.id, first)
+        group = _advance(stream, group, entry.id, first)
         if not acknowledged:
             stream.set_pending(group, Pending(entry.id, consumer, now_ms_of(db), 1))
     stream.set_group(group)
@@ -192,7 +195,7 @@ def _give(
 def _history(
     db: Db, stream: StreamValue, group: Group, reading: Reading, start: bytes | None, meter: Meter
 ) -> list[Reply]:
-    """Entries that the consumer was given and has not acknowledged; null in the place of deleted ones."""
+    """Returns the consumer's unacknowledged entries from `start` on. Deleted entries have null instead of fields."""
     if start is None:
         return []
     consumer, limit = reading.consumer, reading.limit
@@ -201,7 +204,7 @@ def _history(
     for pending in list(islice(own, limit) if limit else own):
         entry = stream.entry(pending.id)
         if entry is None:
-            replies.append(meter.add([shown(pending.id), NULL_ARRAY]))
+            replies.append(meter.add([format_id(pending.id), NULL_ARRAY]))
         else:
             stream.set_pending(group, Pending(entry.id, consumer, now_ms_of(db), pending.deliveries + 1))
             replies.append(meter.add(entry_reply(entry)))
@@ -216,8 +219,8 @@ def _history(
     access="RW update",
     group="stream",
     since="5.0.0",
-    summary="Tell that a consumer is done with entries",
-    complexity="O(1) an entry",
+    summary="Acknowledge pending entries of a consumer group",
+    complexity="O(1) per entry",
     syntax="key group id...",
 )
 def xack(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -228,7 +231,7 @@ def xack(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return sum([stream.acknowledge(group, entry_id) for entry_id in list(map(parse_id, args[3:]))])
 
 
-# --- what is pending ---
+# --- pending entries ---
 
 
 @command(
@@ -239,11 +242,11 @@ def xack(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="stream",
     since="5.0.0",
-    summary="Tell which entries consumers were given and are not done with",
+    summary="List the delivered entries that a group has not acknowledged",
     tips="nondeterministic_output",
     complexity="O(N) for N pending entries",
     syntax="key group [filters: [IDLE min-idle-time:integer@6.2.0] start end count:integer [consumer]]",
-    history=("6.2.0 Takes `IDLE`, and ids behind `(`, which are left out",),
+    history=("6.2.0 Accepts `IDLE`, and `(` for exclusive bounds",),
 )
 def xpending(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if len(args) != 3 and not 6 <= len(args) <= 9:
@@ -259,7 +262,7 @@ def xpending(db: Db, args: list[bytes], ctx: Context) -> Reply:
     stream, group = find_group(db, args[1], args[2])
     now_ms, wanted = now_ms_of(db), rest[3] if len(rest) > 3 else None
     found = (
-        [shown(each.id), each.consumer, -1 if each.is_free else max(0, now_ms - each.delivered_ms), each.deliveries]
+        [format_id(each.id), each.consumer, -1 if each.is_free else max(0, now_ms - each.delivered_ms), each.deliveries]
         for each in stream.pending(group, start, end)
         if wanted in {None, each.owner} and now_ms - each.delivered_ms >= idle_ms
     )
@@ -272,7 +275,7 @@ def _pending_summary(stream: StreamValue, group: Group) -> Reply:
         return [0, None, None, NULL_ARRAY]
     counts = Counter(each.consumer for each in pending if not each.is_free)
     consumers: list[Reply] = [[name, b"%d" % counts[name]] for name in sorted(counts)]
-    return [len(pending), shown(pending[0].id), shown(pending[-1].id), consumers]
+    return [len(pending), format_id(pending[0].id), format_id(pending[-1].id), consumers]
 
 
 # --- XGROUP ---
@@ -284,8 +287,8 @@ def _pending_summary(stream: StreamValue, group: Group) -> Reply:
     group="stream",
     group_category=False,
     since="5.0.0",
-    summary="Make groups of consumers, and change them",
-    complexity="That of the subcommand",
+    summary="Manage consumer groups",
+    complexity="Varies by subcommand",
 )
 def xgroup(db: Db, args: list[bytes], ctx: Context) -> Reply:
     reply: Reply = run_subcommand(db, args, ctx)
@@ -293,7 +296,7 @@ def xgroup(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def _stream_of(db: Db, key: bytes) -> StreamValue:
-    """Raises RespError."""
+    """Returns the stream at `key`. Raises RespError if it does not exist."""
     stream = db.collection(StreamValue, key)
     if stream is None:
         raise errors.generic(
@@ -304,7 +307,7 @@ def _stream_of(db: Db, key: bytes) -> StreamValue:
 
 
 def _group_of(db: Db, args: Sequence[bytes]) -> tuple[StreamValue, Group]:
-    """Raises RespError."""
+    """Returns the stream and group that an XGROUP subcommand names. Raises RespError."""
     stream = _stream_of(db, args[2])
     group = stream.group(args[3])
     if group is None:
@@ -316,20 +319,20 @@ def no_such_group(key: bytes, name: bytes) -> RespError:
     return RespError(f"NOGROUP No such consumer group '{quoted(name)}' for key name '{quoted(key)}'")
 
 
-def _entries_read(args: Sequence[bytes], *, may_make: bool) -> tuple[int | None, bool]:
-    """ENTRIESREAD, and whether there is MKSTREAM. Raises RespError."""
-    read, makes, rest = None, False, iter(args[5:])
+def _entries_read(args: Sequence[bytes], *, may_create: bool) -> tuple[int | None, bool]:
+    """Parses the ENTRIESREAD value and whether MKSTREAM is given. Raises RespError."""
+    read, creates, rest = None, False, iter(args[5:])
     for word in rest:
         number = None
-        if may_make and word.upper() == b"MKSTREAM":
-            makes = True
+        if may_create and word.upper() == b"MKSTREAM":
+            creates = True
         elif word.upper() == b"ENTRIESREAD" and (number := next(rest, None)) is not None:
             read = integer(number)
             if read < -1:
                 raise errors.generic("value for ENTRIESREAD must be positive or -1")
         else:
             raise errors.bad_subcommand_syntax(args[0], args[1])
-    return None if read == -1 else read, makes
+    return None if read == -1 else read, creates
 
 
 @command(
@@ -340,13 +343,13 @@ def _entries_read(args: Sequence[bytes], *, may_make: bool) -> tuple[int | None,
     access="RW insert",
     group="stream",
     since="5.0.0",
-    summary="Make a group",
+    summary="Add a consumer group to a stream",
     syntax="key groupname (id: id | new_id=$) [MKSTREAM] [ENTRIESREAD entries_read:integer]",
-    history=("7.0.0 Takes `ENTRIESREAD`",),
+    history=("7.0.0 Accepts `ENTRIESREAD`",),
 )
 def xgroup_create(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    read, makes = _entries_read(args, may_make=True)
-    stream = db.changing(StreamValue, args[2]) if makes else _stream_of(db, args[2])
+    read, creates = _entries_read(args, may_create=True)
+    stream = db.changing(StreamValue, args[2]) if creates else _stream_of(db, args[2])
     if len(args) > _CREATE_WORDS_MAX:
         raise errors.bad_subcommand_syntax(args[0], args[1])
     last_id = stream.last_id if args[4] == b"$" else parse_id(args[4])
@@ -365,12 +368,12 @@ def xgroup_create(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW update",
     group="stream",
     since="5.0.0",
-    summary="Set the last id that a group was given",
+    summary="Change the last delivered ID of a consumer group",
     syntax="key groupname (id: id | new_id=$) [ENTRIESREAD entries_read:integer]",
-    history=("7.0.0 Takes `ENTRIESREAD`",),
+    history=("7.0.0 Accepts `ENTRIESREAD`",),
 )
 def xgroup_setid(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    read, _ = _entries_read(args, may_make=False)
+    read, _ = _entries_read(args, may_create=False)
     stream, group = _group_of(db, args)
     last_id = stream.last_id if args[4] == b"$" else parse_bound(args[4])
     stream.set_group(group._replace(last_id=last_id, entries_read=read and min(read, stream.entries_added)))
@@ -386,7 +389,7 @@ def xgroup_setid(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW delete",
     group="stream",
     since="5.0.0",
-    summary="Remove a group",
+    summary="Delete a consumer group",
     complexity="O(N) for N pending entries",
     syntax="key groupname",
 )
@@ -408,12 +411,12 @@ def xgroup_destroy(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW insert",
     group="stream",
     since="6.2.0",
-    summary="Make a consumer",
+    summary="Add a consumer to a group",
     syntax="key groupname consumername",
 )
 def xgroup_createconsumer(db: Db, args: list[bytes], ctx: Context) -> Reply:
     stream, group = _group_of(db, args)
-    return int(see(db, stream, group, args[4], args[2], refresh=False))
+    return int(touch_consumer(db, stream, group, args[4], args[2], refresh=False))
 
 
 @command(
@@ -424,7 +427,7 @@ def xgroup_createconsumer(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW delete",
     group="stream",
     since="5.0.0",
-    summary="Remove a consumer, and what is pending for it",
+    summary="Remove a consumer and its pending entries from a group",
     syntax="key groupname consumername",
 )
 def xgroup_delconsumer(db: Db, args: list[bytes], ctx: Context) -> Reply:

@@ -1,4 +1,4 @@
-"""The ids of stream entries, `milliseconds-sequence`: as clients write them, and as they are kept, in 16 bytes."""
+"""Converts stream entry IDs between their text form, `milliseconds-sequence`, and their stored form of 16 bytes."""
 
 from __future__ import annotations
 
@@ -13,41 +13,41 @@ _HALF_MAX: Final = (1 << 64) - 1
 _ID: Final = Struct(">QQ")  # milliseconds and sequence
 
 
-def shown(entry_id: bytes) -> bytes:
-    """As clients read it."""
+def format_id(entry_id: bytes) -> bytes:
+    """Formats a stored ID as `milliseconds-sequence`."""
     return b"%d-%d" % _ID.unpack(entry_id)
 
 
 def after(entry_id: bytes) -> bytes | None:
-    """The next id; None behind the last one."""
+    """Returns the next ID, or None after the maximum ID."""
     return None if entry_id == ID_MAX else (int.from_bytes(entry_id, "big") + 1).to_bytes(16, "big")
 
 
 def before(entry_id: bytes) -> bytes | None:
-    """The id in front of it; None for the least one."""
+    """Returns the previous ID, or None before the minimum ID."""
     return None if entry_id == ID_MIN else (int.from_bytes(entry_id, "big") - 1).to_bytes(16, "big")
 
 
 def _half(text: bytes) -> int:
-    text = text.removeprefix(b"+")  # which Redis allows
+    text = text.removeprefix(b"+")  # Redis accepts a plus sign
     if text.isdigit() and len(text) <= 20 and (number := int(text)) <= _HALF_MAX:
         return number
     raise errors.generic("Invalid stream ID specified as stream command argument")
 
 
 def parse_id(text: bytes, sequence: int = 0) -> bytes:
-    """A whole id, or milliseconds alone: then with this `sequence`. Raises RespError."""
+    """Parses an ID. `sequence` is used if the text has only milliseconds. Raises RespError."""
     ms, dash, rest = text.partition(b"-")
     return _ID.pack(_half(ms), _half(rest) if dash else sequence)
 
 
 def parse_bound(text: bytes, sequence: int = 0) -> bytes:
-    """The same, or `-` or `+` for the least and the greatest id."""
+    """Parses an ID like `parse_id`, but also accepts `-` and `+` for the minimum and maximum ID."""
     return {b"-": ID_MIN, b"+": ID_MAX}.get(text) or parse_id(text, sequence)
 
 
 def parse_start(text: bytes) -> bytes:
-    """The first id of a range; behind `(` it is left out. Raises RespError."""
+    """Parses the start of a range into an inclusive ID. A leading `(` excludes the given ID. Raises RespError."""
     if not text.startswith(b"(") or len(text) == 1:
         return parse_bound(text)
     found = after(parse_id(text[1:]))
@@ -57,7 +57,7 @@ def parse_start(text: bytes) -> bytes:
 
 
 def parse_end(text: bytes) -> bytes:
-    """The last id of a range; behind `(` it is left out. Raises RespError."""
+    """Parses the end of a range into an inclusive ID. A leading `(` excludes the given ID. Raises RespError."""
     if not text.startswith(b"(") or len(text) == 1:
         return parse_bound(text, _HALF_MAX)
     found = before(parse_id(text[1:], _HALF_MAX))
@@ -67,14 +67,14 @@ def parse_end(text: bytes) -> bytes:
 
 
 class NewId(NamedTuple):
-    """What XADD is told of the id: nothing (`*`), the milliseconds (`ms-*`), or all of it."""
+    """The ID argument of XADD: `*`, `ms-*` or a complete ID. Parts to be generated are None."""
 
     ms: int | None
     sequence: int | None
 
     @classmethod
     def parse(cls, text: bytes) -> NewId:
-        """Raises RespError."""
+        """Parses the ID argument of XADD. Raises RespError."""
         if text == b"*":
             return cls(None, None)
         ms, dash, rest = text.partition(b"-")
@@ -83,7 +83,7 @@ class NewId(NamedTuple):
         return cls(_half(ms), _half(rest) if dash else 0)
 
     def following(self, last: bytes, now_ms: int) -> bytes | None:
-        """The id of an entry that is added behind `last`; None if that cannot be."""
+        """Returns the ID for a new entry after `last`, or None if no greater ID satisfies the request."""
         last_ms, last_sequence = _ID.unpack(last)
         if self.ms is None:
             return _ID.pack(now_ms, 0) if now_ms > last_ms else after(last)

@@ -1,4 +1,4 @@
-"""XINFO: what there is to know of a stream and its groups."""
+"""XINFO, which describes streams, consumer groups and consumers."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from respkv.commands.core.args import integer
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import command, run_subcommand
 from respkv.commands.streams.stream_groups import lag, no_such_group
-from respkv.commands.streams.stream_ids import shown
+from respkv.commands.streams.stream_ids import format_id
 from respkv.commands.streams.streams import entry_reply, first_id, metered
 from respkv.keyspace.collections.streams import Consumer, Group, Pending, StreamValue
 from respkv.keyspace.db import Db
 from respkv.reply import Reply
 from respkv.reply_limit import Meter
 
-_SHOWN = 10
+_DEFAULT_COUNT = 10
 
 
 @command(
@@ -27,8 +27,8 @@ _SHOWN = 10
     group="stream",
     group_category=False,
     since="5.0.0",
-    summary="Look at streams",
-    complexity="That of the subcommand",
+    summary="Inspect streams and consumer groups",
+    complexity="Varies by subcommand",
 )
 def xinfo(db: Db, args: list[bytes], ctx: Context) -> Reply:
     reply: Reply = run_subcommand(db, args, ctx)
@@ -36,7 +36,7 @@ def xinfo(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def _stream_of(db: Db, key: bytes) -> StreamValue:
-    """Raises RespError."""
+    """Returns the stream at `key`. Raises RespError if it does not exist."""
     stream = db.collection(StreamValue, key)
     if stream is None:
         raise errors.no_such_key()
@@ -55,9 +55,9 @@ def _stream_of(db: Db, key: bytes) -> StreamValue:
     complexity="O(1), and with FULL O(N) for N entries shown",
     syntax="key [FULL (full: [COUNT count:integer])]",
     history=(
-        "6.0.0 Takes `FULL`",
-        "7.0.0 Tells `max-deleted-entry-id`, `entries-added`, `recorded-first-entry-id`, `lag` and more",
-        "7.2.0 Tells `active-time`",
+        "6.0.0 Accepts `FULL`",
+        "7.0.0 Reports `max-deleted-entry-id`, `entries-added`, `recorded-first-entry-id`, `lag` and more",
+        "7.2.0 Reports `active-time`",
     ),
 )
 def xinfo_stream(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -68,10 +68,10 @@ def xinfo_stream(db: Db, args: list[bytes], ctx: Context) -> Reply:
         b"length": len(stream),
         b"radix-tree-keys": pages,
         b"radix-tree-nodes": pages + 1,
-        b"last-generated-id": shown(stream.last_id),
-        b"max-deleted-entry-id": shown(stream.max_deleted_id),
+        b"last-generated-id": format_id(stream.last_id),
+        b"max-deleted-entry-id": format_id(stream.max_deleted_id),
         b"entries-added": stream.entries_added,
-        b"recorded-first-entry-id": shown(first_id(stream)),
+        b"recorded-first-entry-id": format_id(first_id(stream)),
     }
     if count is None:
         found[b"groups"] = sum(1 for _ in stream.groups())
@@ -84,29 +84,29 @@ def xinfo_stream(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def _full_count(args: Sequence[bytes]) -> int | None:
-    """How many of each are to be shown (0: all); None without FULL. Raises RespError."""
+    """Parses `FULL [COUNT count]`. Returns the count (0 means all), or None without FULL. Raises RespError."""
     options = args[3:]
     if not options:
         return None
     if len(options) not in (1, 3) or options[0].upper() != b"FULL":
         raise errors.bad_subcommand_syntax(args[0], args[1])
     if len(options) == 1:
-        return _SHOWN
+        return _DEFAULT_COUNT
     if options[1].upper() != b"COUNT":
         raise errors.bad_subcommand_syntax(args[0], args[1])
     count = integer(options[2])
-    return _SHOWN if count < 0 else count
+    return _DEFAULT_COUNT if count < 0 else count
 
 
 def _full_group(stream: StreamValue, group: Group, count: int | None) -> Reply:
     pending = list(stream.pending(group))
     return {
         b"name": group.name,
-        b"last-delivered-id": shown(group.last_id),
+        b"last-delivered-id": format_id(group.last_id),
         b"entries-read": group.entries_read,
         b"lag": lag(stream, group),
         b"pel-count": len(pending),
-        b"pending": [[shown(each.id), each.consumer, *each[2:]] for each in pending[:count]],
+        b"pending": [[format_id(each.id), each.consumer, *each[2:]] for each in pending[:count]],
         b"consumers": [_full_consumer(consumer, pending, count) for consumer in stream.consumers(group)],
     }
 
@@ -118,7 +118,7 @@ def _full_consumer(consumer: Consumer, pending: list[Pending], count: int | None
         b"seen-time": consumer.seen_ms,
         b"active-time": consumer.active_ms or -1,
         b"pel-count": len(own),
-        b"pending": [[shown(each.id), *each[2:]] for each in own[:count]],
+        b"pending": [[format_id(each.id), *each[2:]] for each in own[:count]],
     }
 
 
@@ -132,7 +132,7 @@ def _full_consumer(consumer: Consumer, pending: list[Pending], count: int | None
     since="5.0.0",
     summary="List the groups of a stream",
     syntax="key",
-    history=("7.0.0 Tells `entries-read` and `lag`",),
+    history=("7.0.0 Reports `entries-read` and `lag`",),
 )
 def xinfo_groups(db: Db, args: list[bytes], ctx: Context) -> Reply:
     stream = _stream_of(db, args[2])
@@ -141,7 +141,7 @@ def xinfo_groups(db: Db, args: list[bytes], ctx: Context) -> Reply:
             b"name": group.name,
             b"consumers": sum(1 for _ in stream.consumers(group)),
             b"pending": sum(1 for _ in stream.pending(group)),
-            b"last-delivered-id": shown(group.last_id),
+            b"last-delivered-id": format_id(group.last_id),
             b"entries-read": group.entries_read,
             b"lag": lag(stream, group),
         }
@@ -160,7 +160,7 @@ def xinfo_groups(db: Db, args: list[bytes], ctx: Context) -> Reply:
     summary="List the consumers of a group",
     tips="nondeterministic_output",
     syntax="key groupname",
-    history=("7.2.0 Tells `inactive`",),
+    history=("7.2.0 Reports `inactive`",),
 )
 def xinfo_consumers(db: Db, args: list[bytes], ctx: Context) -> Reply:
     stream = _stream_of(db, args[2])

@@ -1,4 +1,4 @@
-"""The stream commands but those about groups (`respkv.commands.streams.stream_groups`)."""
+"""The commands that add, trim and read stream entries, and the argument parser that XREADGROUP shares with XREAD."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from respkv.commands.core.args import integer, integer_else
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import KeySpec, command
 from respkv.commands.streams.stream_deletes import REFERENCES, REFERENCES_SYNTAX
-from respkv.commands.streams.stream_ids import NewId, after, before, parse_end, parse_id, parse_start, shown
+from respkv.commands.streams.stream_ids import NewId, after, before, format_id, parse_end, parse_id, parse_start
 from respkv.keyspace.collections.rows import ID_MIN
 from respkv.keyspace.collections.streams import ID_MAX, Entry, StreamValue
 from respkv.keyspace.db import Db
@@ -19,17 +19,17 @@ from respkv.keyspace.events import STREAM
 from respkv.reply import NULL_ARRAY, OK, PairMap, Reply
 from respkv.reply_limit import ELEMENT_BYTES, Meter, check_readable
 
-_PARTS_MAX: Final = 100
+_NODES_MAX: Final = 100
 _ENTRY_BYTES: Final = 3 * ELEMENT_BYTES  # an entry in a reply: its array, its id and the array of its fields
 
 _TRIM_SYNTAX: Final = (
     "(strategy: MAXLEN | MINID@6.2.0) [operator: equal==|approximately=~] threshold [LIMIT count:integer@6.2.0]"
 )
-_REFERENCES_HISTORY: Final = "8.2.0 Takes `KEEPREF`, `DELREF` and `ACKED`"
+_REFERENCES_HISTORY: Final = "8.2.0 Accepts `KEEPREF`, `DELREF` and `ACKED`"
 
 
 def entry_reply(entry: Entry) -> list[Reply]:
-    return [shown(entry.id), entry.fields]
+    return [format_id(entry.id), entry.fields]
 
 
 def metered(entries: Iterable[Entry], meter: Meter) -> Iterator[Entry]:
@@ -40,7 +40,7 @@ def metered(entries: Iterable[Entry], meter: Meter) -> Iterator[Entry]:
 
 
 def first_id(stream: StreamValue) -> bytes:
-    """Of the first entry; the least id if there is none."""
+    """Returns the ID of the first entry, or the minimum ID if the stream is empty."""
     return next((entry.id for entry in stream.entries()), ID_MIN)
 
 
@@ -48,43 +48,43 @@ def first_id(stream: StreamValue) -> bytes:
 
 
 class _Trim(NamedTuple):
-    """What is to be left: the last `length_max` entries, or those from `least_id` on.
+    """A trim request: keep the last `length_max` entries or, if that is None, the entries from `least_id` on.
 
-    `is_about`: only whole parts go, `limit` entries at the most (0: any number; None: `_PARTS_MAX` parts).
-    `references`: one of `REFERENCES`.
+    With `is_approximate` (`~`), only whole nodes are removed, as in Redis's radix tree, and at most `limit` entries (0
+    means no limit, None means `_NODES_MAX` nodes). `references` is one of `REFERENCES`.
     """
 
     length_max: int | None
     least_id: bytes
-    is_about: bool
+    is_approximate: bool
     limit: int | None
     references: bytes
 
-    def run(self, stream: StreamValue, part_entries: int) -> int:
-        """How many entries were removed."""
+    def run(self, stream: StreamValue, node_entries: int) -> int:
+        """Trims the stream, which has `node_entries` entries per node. Returns the number of entries removed."""
         length = len(stream)
         excess = stream.count_before(self.least_id) if self.length_max is None else length - self.length_max
-        if self.is_about:
-            excess = min(excess, (_PARTS_MAX * part_entries if self.limit is None else self.limit) or excess)
-            if excess < length:  # a part begins with every so many entries that were added, if none was deleted
-                gone = stream.entries_added - length
-                excess -= (gone + excess) % (part_entries or length)
+        if self.is_approximate:
+            excess = min(excess, (_NODES_MAX * node_entries if self.limit is None else self.limit) or excess)
+            if excess < length:  # assumes that a node starts at every `node_entries`-th entry ever added
+                removed_before = stream.entries_added - length
+                excess -= (removed_before + excess) % (node_entries or length)
         if self.references == b"ACKED":
-            return self._trim_done(stream, excess)
+            return self._trim_acknowledged(stream, excess)
         if self.references == b"DELREF":
             for entry in list(islice(stream.entries(), max(0, excess))):
                 stream.forget(entry.id)
         return stream.trim(excess)
 
-    def _trim_done(self, stream: StreamValue, excess: int) -> int:
-        """Up to `excess` of those that all groups are done with, wherever they are; with MINID only below that."""
+    def _trim_acknowledged(self, stream: StreamValue, excess: int) -> int:
+        """Deletes up to `excess` entries that all groups have acknowledged. With MINID, only those below that ID."""
         entries = islice(stream.entries(), excess if self.length_max is None and excess > 0 else None)
         done = [entry.id for entry in islice((each for each in entries if stream.is_done(each.id)), max(0, excess))]
         return sum([stream.delete(entry_id) for entry_id in done])
 
 
 def _check_threshold(strategy: bytes, threshold: bytes) -> None:
-    """Raises RespError."""
+    """Validates the threshold of MAXLEN or MINID. Raises RespError."""
     if strategy == b"MINID":
         parse_id(threshold)
     elif integer(threshold) < 0:
@@ -92,16 +92,18 @@ def _check_threshold(strategy: bytes, threshold: bytes) -> None:
 
 
 def _options(args: Sequence[bytes], *, adds: bool) -> tuple[int, _Trim | None, bool]:
-    """Of XADD (`adds`) and XTRIM: where they end, how to trim, and whether the stream has to be there. Raises
-    RespError."""
+    """Parses the options of XADD (`adds`) or XTRIM. Raises RespError.
+
+    Returns the index after the options, the trim request, and whether NOMKSTREAM is given.
+    """
     at, must_exist = 2, False
-    strategy, threshold, is_about, limit, references = b"", b"", False, None, b""
+    strategy, threshold, is_approximate, limit, references = b"", b"", False, None, b""
     while at < len(args):
         name, left = args[at].upper(), len(args) - at - 1
         if name in (b"MAXLEN", b"MINID") and left:
             if strategy:
                 raise errors.generic("syntax error, MAXLEN and MINID options at the same time are not compatible")
-            strategy, is_about = name, args[at + 1] == b"~" and left > 1
+            strategy, is_approximate = name, args[at + 1] == b"~" and left > 1
             at += 1 + (args[at + 1] in (b"~", b"=") and left > 1)
             threshold = args[at]
             _check_threshold(strategy, threshold)
@@ -125,11 +127,11 @@ def _options(args: Sequence[bytes], *, adds: bool) -> tuple[int, _Trim | None, b
         if not adds:
             raise errors.generic("syntax error, XTRIM must be called with a trimming strategy")
         return at, None, must_exist
-    if limit is not None and not is_about:
+    if limit is not None and not is_approximate:
         raise errors.generic("syntax error, LIMIT cannot be used without the special ~ option")
     length_max = integer(threshold) if strategy == b"MAXLEN" else None
     least_id = ID_MIN if strategy == b"MAXLEN" else parse_id(threshold)
-    return at, _Trim(length_max, least_id, is_about, limit, references), must_exist
+    return at, _Trim(length_max, least_id, is_approximate, limit, references), must_exist
 
 
 @command(
@@ -142,13 +144,13 @@ def _options(args: Sequence[bytes], *, adds: bool) -> tuple[int, _Trim | None, b
     since="5.0.0",
     summary="Add an entry to a stream",
     tips="nondeterministic_output",
-    key_notes="UPDATE, as it may trim, too",
+    key_notes="UPDATE rather than INSERT, because it can also trim",
     complexity="O(1), and O(N) to trim N entries",
     syntax=f"key [NOMKSTREAM@6.2.0] {REFERENCES_SYNTAX} [trim: {_TRIM_SYNTAX}] (id_or_auto: auto_id=* | id) "
     "(field_value: field value)...",
     history=(
-        "6.2.0 Takes `NOMKSTREAM`, `MINID` and `LIMIT`",
-        "7.0.0 Takes ids of the form `<ms>-*`",
+        "6.2.0 Accepts `NOMKSTREAM`, `MINID` and `LIMIT`",
+        "7.0.0 Accepts IDs of the form `<ms>-*`",
         _REFERENCES_HISTORY,
     ),
 )
@@ -174,7 +176,7 @@ def xadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     db.notify(STREAM, b"xadd", args[1])
     if trim is not None and trim.run(stream, db.encodings.stream_entries):
         db.notify(STREAM, b"xtrim", args[1])
-    return shown(entry_id)
+    return format_id(entry_id)
 
 
 @command(
@@ -185,11 +187,11 @@ def xadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW delete",
     group="stream",
     since="5.0.0",
-    summary="Remove the first entries of a stream",
+    summary="Remove the oldest entries of a stream",
     complexity="O(N) for N entries removed",
     tips="nondeterministic_output",
     syntax=f"key (trim: {_TRIM_SYNTAX} {REFERENCES_SYNTAX})",
-    history=("6.2.0 Takes `MINID` and `LIMIT`", _REFERENCES_HISTORY),
+    history=("6.2.0 Accepts `MINID` and `LIMIT`", _REFERENCES_HISTORY),
 )
 def xtrim(db: Db, args: list[bytes], ctx: Context) -> Reply:
     _, trim, _ = _options(args, adds=False)
@@ -210,9 +212,9 @@ def xtrim(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW update",
     group="stream",
     since="5.0.0",
-    summary="Set the last id of a stream",
+    summary="Set the last ID of a stream",
     syntax="key last-id [ENTRIESADDED entries_added:integer@7.0.0] [MAXDELETEDID max_deleted_entry_id@7.0.0]",
-    history=("7.0.0 Takes `ENTRIESADDED` and `MAXDELETEDID`",),
+    history=("7.0.0 Accepts `ENTRIESADDED` and `MAXDELETEDID`",),
 )
 def xsetid(db: Db, args: list[bytes], ctx: Context) -> Reply:
     last_id, added, deleted = parse_id(args[2]), None, ID_MIN
@@ -288,10 +290,10 @@ _RANGE_COMPLEXITY: Final = "O(N) for N entries returned"
     access="RO access",
     group="stream",
     since="5.0.0",
-    summary="Read the entries between two ids",
+    summary="Read the entries between two IDs",
     complexity=_RANGE_COMPLEXITY,
     syntax="key start end [COUNT count:integer]",
-    history=("6.2.0 Takes ids behind `(`, which are left out",),
+    history=("6.2.0 Accepts `(` for exclusive bounds",),
 )
 def xrange_(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _range(db, args, args[2], args[3], backwards=False)
@@ -305,18 +307,20 @@ def xrange_(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="stream",
     since="5.0.0",
-    summary="Read the entries between two ids, the last one first",
+    summary="Read the entries between two IDs, in reverse order",
     complexity=_RANGE_COMPLEXITY,
     syntax="key end start [COUNT count:integer]",
-    history=("6.2.0 Takes ids behind `(`, which are left out",),
+    history=("6.2.0 Accepts `(` for exclusive bounds",),
 )
 def xrevrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _range(db, args, args[3], args[2], backwards=True)
 
 
 class Reading(NamedTuple):
-    """The arguments of XREAD and XREADGROUP. `block_ms` None: it does not wait. `limit` 0: there is none. `claim_ms`
-    None: it reads new entries alone."""
+    """The arguments of XREAD and XREADGROUP.
+
+    `block_ms` is None without BLOCK, `claim_ms` is None without CLAIM, and `limit` is 0 if there is no limit.
+    """
 
     keys: Sequence[bytes]
     ids: Sequence[bytes]
@@ -328,12 +332,12 @@ class Reading(NamedTuple):
     claim_ms: int | None
 
 
-_OF_GROUPS: Final = {b"GROUP": 2, b"CLAIM": 1, b"NOACK": 0}
-"""The options of XREADGROUP alone, and how many words belong to each."""
+_GROUP_OPTIONS: Final = {b"GROUP": 2, b"CLAIM": 1, b"NOACK": 0}
+"""The options that only XREADGROUP accepts, with the number of arguments of each."""
 
 
 def reading_of(args: Sequence[bytes]) -> Reading:
-    """Raises RespError."""
+    """Parses the arguments of XREAD or XREADGROUP. Raises RespError."""
     name = args[0].upper().decode()
     count, block_ms, group, consumer, acknowledges, claim_ms = 0, None, None, b"", False, None
     at = 1
@@ -355,7 +359,7 @@ def reading_of(args: Sequence[bytes]) -> Reading:
                 raise errors.generic("Missing GROUP option for XREADGROUP")
             half = len(rest) // 2
             return Reading(rest[:half], rest[half:], count, block_ms, group, consumer, acknowledges, claim_ms)
-        elif word in _OF_GROUPS and left >= _OF_GROUPS[word]:
+        elif word in _GROUP_OPTIONS and left >= _GROUP_OPTIONS[word]:
             if name != "XREADGROUP":
                 option = word.decode()
                 raise errors.generic(f"The {option} option is only supported by XREADGROUP. You called XREAD instead.")
@@ -383,7 +387,7 @@ def _timeout_ms(text: bytes) -> int:
 
 
 def read_reply(found: Iterable[tuple[bytes, list[Reply]]]) -> Reply:
-    """What was read from each stream that has something; null without any."""
+    """Builds the reply from the entries read per stream. It is null if there are none."""
     pairs = list(found)
     return PairMap(pairs) if pairs else NULL_ARRAY
 
@@ -395,10 +399,10 @@ def read_reply(found: Iterable[tuple[bytes, list[Reply]]]) -> Reply:
     group="stream",
     since="5.0.0",
     key_specs=(KeySpec(1, -1, 1, ("RO", "access"), keyword="STREAMS"),),
-    summary="Read the entries of streams behind some ids, or wait for one",
+    summary="Read the stream entries after given IDs, optionally blocking",
     complexity=_RANGE_COMPLEXITY,
     syntax="[COUNT count:integer] [BLOCK milliseconds:integer] STREAMS (streams: key... id...)",
-    history=("7.4.0 Takes `+` for the last entry",),
+    history=("7.4.0 Accepts `+` for the last entry",),
 )
 def xread(db: Db, args: list[bytes], ctx: Context) -> Reply:
     reading = reading_of(args)
@@ -417,7 +421,7 @@ def xread(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def read_from(db: Db, key: bytes, text: bytes) -> bytes:
-    """The id behind which XREAD reads a stream: with `+` that before the last entry. Raises RespError."""
+    """Returns the ID after which XREAD starts reading, resolving `$` and `+`. Raises RespError."""
     stream = db.collection(StreamValue, key)
     if text in (b"$", b"+"):
         last = None if stream is None or text == b"$" else next(stream.entries_backwards(), None)

@@ -1,8 +1,7 @@
-"""BITFIELD and BITFIELD_RO: integers of 1 to 64 bits anywhere in a string, with arithmetic that wraps, saturates or
-fails.
+"""BITFIELD and BITFIELD_RO: integers of 1 to 64 bits at any offset in a string, with a choice of overflow handling.
 
-The arithmetic is that of Redis 7.0 down to its corners: what an unsigned field makes of a negative number, and which
-side a number saturates to that is far out of a field's range.
+The arithmetic matches Redis 7.0 in its edge cases: how an unsigned field treats a negative number, and to which bound a
+number saturates when it is far out of range.
 """
 
 from __future__ import annotations
@@ -19,32 +18,32 @@ from respkv.keyspace.events import STRING
 from respkv.reply import Reply, RespError
 
 _BAD_TYPE: Final = "Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."
-_WIDE: Final = 9  # bytes that a field of 64 bits can touch
+_SPAN_BYTES: Final = 9  # the number of bytes that a 64-bit field can span
 _ARGUMENTS: Final = {b"GET": 2, b"SET": 3, b"INCRBY": 3, b"OVERFLOW": 1}
 
 Overflow = Literal[b"WRAP", b"SAT", b"FAIL"]
 
 
 class _Field(NamedTuple):
-    """Where a field is and how it is read."""
+    """The bit offset, width and signedness of a field."""
 
     offset: int
     width: int
     signed: bool
 
     def read(self, data: bytes | bytearray) -> int:
-        """The field's value; behind the end of `data` there are zeros."""
+        """Returns the field's value. Bits beyond the end of `data` are zero."""
         byte = self.offset >> 3
-        bits = int.from_bytes(data[byte : byte + _WIDE].ljust(_WIDE, b"\0"), "big")
-        return self.fold(bits >> (_WIDE * 8 - (self.offset & 7) - self.width))
+        bits = int.from_bytes(data[byte : byte + _SPAN_BYTES].ljust(_SPAN_BYTES, b"\0"), "big")
+        return self.truncate(bits >> (_SPAN_BYTES * 8 - (self.offset & 7) - self.width))
 
-    def fold(self, value: int) -> int:
-        """The value that the field's low bits of `value` stand for."""
+    def truncate(self, value: int) -> int:
+        """Truncates `value` to the field's width, with sign extension if the field is signed."""
         value &= (1 << self.width) - 1
         return value - (1 << self.width) if self.signed and value >> (self.width - 1) else value
 
     def write(self, data: bytearray, value: int) -> None:
-        """Sets the field; `data` must reach to its end."""
+        """Sets the field. `data` must be long enough to contain it."""
         first, last = self.offset >> 3, (self.offset + self.width - 1) >> 3
         shift = (last - first + 1) * 8 - (self.offset & 7) - self.width
         mask = (1 << self.width) - 1
@@ -52,23 +51,23 @@ class _Field(NamedTuple):
         data[first : last + 1] = bits.to_bytes(last - first + 1, "big")
 
     def overflow(self, value: int, increment: int) -> int:
-        """1 if `value + increment` is too much for the field, -1 if too little, 0 if it fits."""
+        """Returns 1 if `value + increment` overflows the field, -1 if it underflows, and 0 if it fits."""
         if not self.signed:
             if value > (1 << self.width) - 1 or 0 < increment > (1 << self.width) - 1 - value:
                 return 1
             return -1 if increment < 0 and increment < -value else 0
-        most = (1 << (self.width - 1)) - 1
-        least = -most - 1
+        maximum = (1 << (self.width - 1)) - 1
+        minimum = -maximum - 1
         narrow = self.width != 64
-        up, down = wrap64(most - value), wrap64(least - value)
-        if value > most or (narrow and increment > up) or (value >= 0 and 0 < increment > up):
+        up, down = wrap64(maximum - value), wrap64(minimum - value)
+        if value > maximum or (narrow and increment > up) or (value >= 0 and 0 < increment > up):
             return 1
-        if value < least or (narrow and increment < down) or (value < 0 and 0 > increment < down):
+        if value < minimum or (narrow and increment < down) or (value < 0 and 0 > increment < down):
             return -1
         return 0
 
     def limit(self, side: int) -> int:
-        """The field's largest value, or (`side` -1) its smallest."""
+        """Returns the field's maximum value if `side` is positive, otherwise its minimum."""
         if not self.signed:
             return (1 << self.width) - 1 if side > 0 else 0
         return (1 << (self.width - 1)) - 1 if side > 0 else -(1 << (self.width - 1))
@@ -82,7 +81,7 @@ class _Operation(NamedTuple):
 
 
 def _parse(args: list[bytes], ctx: Context) -> list[_Operation]:
-    """Raises RespError."""
+    """Parses the operations of BITFIELD. Raises RespError."""
     found: list[_Operation] = []
     overflow: Overflow = b"WRAP"
     at = 2
@@ -113,7 +112,7 @@ def _overflow(word: bytes) -> Overflow:
 
 
 def _type(text: bytes) -> tuple[bool, int]:
-    """Whether it is signed, and its width in bits. Raises RespError."""
+    """Parses a type such as `i16` into its signedness and width in bits. Raises RespError."""
     signed = text.startswith(b"i")
     if not signed and not text.startswith(b"u"):
         raise errors.generic(_BAD_TYPE)
@@ -124,7 +123,7 @@ def _type(text: bytes) -> tuple[bool, int]:
 
 
 def _change(operation: _Operation, data: bytearray) -> int | None:
-    """Runs SET or INCRBY; the reply, None if nothing was done because of OVERFLOW FAIL."""
+    """Executes SET or INCRBY and returns its reply, which is None if OVERFLOW FAIL prevented the change."""
     field, number = operation.field, operation.value
     old = field.read(data)
     if operation.name == b"SET":
@@ -134,7 +133,7 @@ def _change(operation: _Operation, data: bytearray) -> int | None:
     side = field.overflow(base, increment)
     if side and operation.overflow == b"FAIL":
         return None
-    new = field.limit(side) if side and operation.overflow == b"SAT" else field.fold(base + increment)
+    new = field.limit(side) if side and operation.overflow == b"SAT" else field.truncate(base + increment)
     field.write(data, new)
     return old if operation.name == b"SET" else new
 
@@ -158,10 +157,10 @@ def _change(operation: _Operation, data: bytearray) -> int | None:
 )
 def bitfield(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key, operations = args[1], _parse(args, ctx)
-    db.string_length(key)  # for its type
+    db.string_length(key)  # checks the type
     replies: list[int | None] = []
     is_written = has_changed = False
-    for operation in operations:  # each for itself: what lies between two fields may be most of a long string
+    for operation in operations:  # one at a time: two fields may be far apart in a large string
         (offset, width, _), is_read = operation.field, operation.name == b"GET"
         start, end = offset >> 3, (offset + width + 7) >> 3
         old = db.string_part(key, start, end)
@@ -169,7 +168,7 @@ def bitfield(db: Db, args: list[bytes], ctx: Context) -> Reply:
         data = bytearray(old if is_read else old.ljust(end - start, b"\0"))
         replies.append(field.read(data) if is_read else _change(operation._replace(field=field), data))
         has_changed = has_changed or not (is_read or replies[-1] is None)
-        if data != old:  # as in Redis the string also grows when the operation did nothing
+        if data != old:  # as in Redis, the string grows even if the operation failed
             db.write_part(key, start, bytes(data))
             is_written = True
     if is_written and has_changed:

@@ -1,8 +1,7 @@
-"""Strings as arrays of bits: SETBIT, GETBIT, BITCOUNT, BITPOS, BITOP. Bit 0 is the most significant of the first byte.
+"""The bitmap commands SETBIT, GETBIT, BITCOUNT, BITPOS and BITOP. Bit 0 is the highest bit of the first byte.
 
-Long strings are worked on in chunks of `_CHUNK_BYTES` as big integers or by `bytes` methods: about 0.2 s for the
-BITCOUNT of 100 MB and 0.4 s for a BITOP of two such strings, where a loop over bytes would hold up the node for many
-seconds. BITFIELD is in `bitfield`.
+Large strings are processed in chunks of `_CHUNK_BYTES`, as big integers or with `bytes` methods. BITCOUNT of 100 MB
+takes about 0.2 s and BITOP of two such strings 0.4 s, whereas a loop over bytes would block the node for many seconds.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ _BIT_OPERATIONS: Final[dict[bytes, Callable[[int, int], int]]] = {
     b"OR": operator.or_,
     b"XOR": operator.xor,
 }
-# Of the first string and all others, joined by OR.
+# Operations between the first string and the OR of all others.
 _AGAINST_OTHERS: Final[dict[bytes, Callable[[int, int], int]]] = {
     b"DIFF": lambda first, others: first & ~others,
     b"DIFF1": lambda first, others: ~first & others,
@@ -39,9 +38,9 @@ _BAD_BIT: Final = "bit is not an integer or out of range"
 
 
 def bit_offset(text: bytes, ctx: Context, width: int = 0) -> int:
-    """The position of a bit within the largest string there may be.
+    """Parses a bit offset, which must lie within the maximum string size. Raises RespError.
 
-    With `width`, `#n` counts in fields of so many bits. Raises RespError.
+    If `width` is given, `#n` means n times `width`.
     """
     counts_fields = width > 0 and text.startswith(b"#")
     offset = integer_else(text[1:] if counts_fields else text, _BAD_OFFSET)
@@ -77,11 +76,11 @@ def setbit(db: Db, args: list[bytes], ctx: Context) -> Reply:
     at, mask = offset >> 3, 0x80 >> (offset & 7)
     length = db.string_length(key)
     byte = (db.string_part(key, at, at + 1) or b"\0")[0]
-    was = int(byte & mask > 0)
-    if wanted != was or length is None or at >= length:
-        db.write_part(key, at, bytes((byte ^ mask if wanted != was else byte,)))
+    previous = int(byte & mask > 0)
+    if wanted != previous or length is None or at >= length:
+        db.write_part(key, at, bytes((byte ^ mask if wanted != previous else byte,)))
         db.notify(STRING, b"setbit", key)
-    return was
+    return previous
 
 
 @command(
@@ -104,7 +103,7 @@ def getbit(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def popcount(data: bytes) -> int:
-    """How many bits of `data` are set."""
+    """Returns the number of set bits in `data`."""
     if len(data) <= _CHUNK_BYTES:
         return int.from_bytes(data, "little").bit_count()
     view = memoryview(data)
@@ -115,14 +114,14 @@ def popcount(data: bytes) -> int:
 
 
 def _is_bits(unit: bytes) -> bool:
-    """Whether a range is in bits. Raises RespError for another word than BIT and BYTE."""
+    """Parses BIT or BYTE, and returns whether it is BIT. Raises RespError."""
     if unit.upper() not in (b"BIT", b"BYTE"):
         raise errors.syntax()
     return unit.upper() == b"BIT"
 
 
 def _clamp(start: int, end: int, total: int) -> tuple[int, int]:
-    """A range as Redis takes it: negative numbers count from the end, both ends belong to it."""
+    """Clamps an inclusive range to `total` items as Redis does. Negative indexes count from the end."""
     start = max(start + total if start < 0 else start, 0)
     end = max(end + total if end < 0 else end, 0)
     return start, min(end, total - 1)
@@ -136,10 +135,10 @@ def _clamp(start: int, end: int, total: int) -> tuple[int, int]:
     access="RO access",
     group="bitmap",
     since="2.6.0",
-    summary="Count the bits that are 1",
+    summary="Count the set bits of a string",
     complexity="O(N) for N bytes",
     syntax="key [index: start:integer end:integer [index_unit: BYTE | BIT]@7.0.0]",
-    history=("7.0.0 Takes `BYTE` and `BIT`",),
+    history=("7.0.0 Accepts `BYTE` and `BIT`",),
 )
 def bitcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.string(args[1])
@@ -171,10 +170,10 @@ def bitcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="bitmap",
     since="2.8.7",
-    summary="Find the first bit that is 1, or 0",
+    summary="Find the first set or clear bit of a string",
     complexity="O(N) for N bytes",
     syntax="key bit:integer [index: start:integer [end_index: end:integer [index_unit: BYTE | BIT]@7.0.0]]",
-    history=("7.0.0 Takes `BYTE` and `BIT`",),
+    history=("7.0.0 Accepts `BYTE` and `BIT`",),
 )
 def bitpos(db: Db, args: list[bytes], ctx: Context) -> Reply:
     wanted = integer(args[2])
@@ -188,12 +187,12 @@ def bitpos(db: Db, args: list[bytes], ctx: Context) -> Reply:
         return -1
     found = _find_bit(value, wanted, start, end)
     if found < 0 and not wanted and len(args) <= 4:
-        return end + 1  # without an end, zeros go on behind the string
+        return end + 1  # without an explicit end, the string is treated as padded with zeros
     return found
 
 
 def _bit_range(args: list[bytes], size: int) -> tuple[int, int]:
-    """BITPOS's range in bits; the start is beyond the end if nothing is in it. Raises RespError."""
+    """Parses BITPOS's range into inclusive bit offsets. It is empty if start exceeds end. Raises RespError."""
     if len(args) == 3:
         return 0, size * 8 - 1
     if len(args) > 6:
@@ -206,10 +205,10 @@ def _bit_range(args: list[bytes], size: int) -> tuple[int, int]:
 
 
 def _find_bit(value: bytes, wanted: int, start: int, end: int) -> int:
-    """The first bit from `start` to `end` that is `wanted`; -1 if none is."""
+    """Returns the offset of the first bit from `start` to `end` that equals `wanted`, or -1."""
     skipped = b"\0" if wanted else b"\xff"
     first, last = start >> 3, end >> 3
-    head = value[first] ^ skipped[0]  # now a set bit is one that is wanted
+    head = value[first] ^ skipped[0]  # matching bits are now 1
     head &= 0xFF >> (start & 7)
     if head:
         found = first * 8 + 8 - head.bit_length()
@@ -239,7 +238,7 @@ def _find_bit(value: bytes, wanted: int, start: int, end: int) -> int:
     complexity="O(N) for N bytes",
     syntax="(operation: AND | OR | XOR | NOT | DIFF@8.2.0 | DIFF1@8.2.0 | ANDOR@8.2.0 | ONE@8.2.0) "
     "destkey:key key#1...",
-    history=("8.2.0 Takes `DIFF`, `DIFF1`, `ANDOR` and `ONE`",),
+    history=("8.2.0 Accepts `DIFF`, `DIFF1`, `ANDOR` and `ONE`",),
 )
 def bitop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     name, target, sources = args[1].upper(), args[2], args[3:]
@@ -258,7 +257,7 @@ def bitop(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def _combiner(name: bytes, sources: int) -> Callable[[Iterable[int]], int] | None:
-    """How BITOP makes one number of several; None for NOT. Raises RespError."""
+    """Returns the function that combines the operands of a BITOP operation, or None for NOT. Raises RespError."""
     if name == b"NOT":
         if sources != 1:
             raise errors.generic("BITOP NOT must be called with a single source key.")
@@ -266,7 +265,7 @@ def _combiner(name: bytes, sources: int) -> Callable[[Iterable[int]], int] | Non
     if name in _BIT_OPERATIONS:
         return partial(reduce, _BIT_OPERATIONS[name])
     if name == b"ONE":
-        return _in_one
+        return _exactly_one
     if name not in _AGAINST_OTHERS:
         raise errors.syntax()
     if sources < 2:
@@ -279,8 +278,8 @@ def _against_others(operation: Callable[[int, int], int], numbers: Iterable[int]
     return operation(next(rest), reduce(operator.or_, rest))
 
 
-def _in_one(numbers: Iterable[int]) -> int:
-    """The bits that are set in one number alone."""
+def _exactly_one(numbers: Iterable[int]) -> int:
+    """Returns the bits that are set in exactly one of `numbers`."""
     once = more = 0
     for number in numbers:
         more |= once & number
@@ -289,7 +288,7 @@ def _in_one(numbers: Iterable[int]) -> int:
 
 
 def _combine(combine: Callable[[Iterable[int]], int], values: list[bytes], size: int, check: Check) -> bytes:
-    """Combines strings bit by bit; shorter ones end in zeros."""
+    """Combines strings bitwise. Shorter strings are padded with zeros."""
     parts = []
     for start in range(0, size, _CHUNK_BYTES):
         end = min(start + _CHUNK_BYTES, size)
@@ -298,7 +297,7 @@ def _combine(combine: Callable[[Iterable[int]], int], values: list[bytes], size:
 
 
 def _numbers(values: list[bytes], start: int, end: int, check: Check) -> Iterable[int]:
-    """`[start:end]` of each string as a number."""
+    """Yields `[start:end]` of each string as an integer."""
     for value in values:
         check()
         yield int.from_bytes(value[start:end], "little")

@@ -1,7 +1,7 @@
-"""Strings that are changed or deleted only while they hold what the client expects, by their value or its digest.
+"""Compare-and-set and compare-and-delete for strings, by value or by digest.
 
-The digest is XXH3 with 64 bits, in hexadecimal digits, as Redis 8.4 has it: equal ones are as good as equal values
-where nobody wants to deceive.
+As in Redis 8.4, the digest is the 64-bit XXH3 in hexadecimal. It is not cryptographic: equal digests imply equal values
+only in the absence of deliberate collisions.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ _DIGEST_BYTES: Final = 16
 
 
 def digest_of(value: bytes) -> bytes:
-    from xxhash import xxh3_64_hexdigest  # a node that nobody asks for digests starts without it
+    from xxhash import xxh3_64_hexdigest  # imported lazily to keep startup fast
 
     return xxh3_64_hexdigest(value).encode()
 
 
 class Condition(NamedTuple):
-    """`word`: one of `CONDITIONS`. Without a value there is nothing equal: only IFNE and IFDNE hold."""
+    """A comparison with an expected value or digest. `word` is one of `CONDITIONS`."""
 
     word: bytes
     expected: bytes
 
     def holds(self, value: bytes | None) -> bool:
-        """Raises RespError for what is no digest."""
+        """Whether `value` meets the condition; None meets only IFNE and IFDNE. Raises RespError for a bad digest."""
         wants_equal = not self.word.endswith(b"NE")
         if value is None:
             return not wants_equal
@@ -53,7 +53,7 @@ class Condition(NamedTuple):
     access="RO access",
     group="string",
     since="8.4.0",
-    summary="Tell the digest of a string",
+    summary="Return the digest of a string",
     complexity="O(N) for N bytes",
     syntax="key",
 )
@@ -70,7 +70,7 @@ def digest(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW delete variable_flags",
     group="string",
     since="8.4.0",
-    summary="Delete a key, or a string if it is as expected",
+    summary="Delete a key, optionally only if its value or digest meets a condition",
     complexity="O(1), and O(N) for the digest of N bytes",
     syntax=f"key [condition: {SYNTAX}]",
 )
@@ -102,7 +102,7 @@ def delex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax="key value",
 )
 def delifeq(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    """Valkey's name for it."""
+    """Implements Valkey's equivalent of DELEX with IFEQ."""
     return _delete(db, args[1]) if db.string(args[1]) == args[2] else 0
 
 

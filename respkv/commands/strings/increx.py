@@ -1,7 +1,7 @@
-"""INCREX: a counter with bounds and an expiry, for rate limits and quotas in one command.
+"""INCREX: a counter with bounds and an expiry, which implements a rate limit or quota in one command.
 
-The numbers are those of INCRBY, or with BYFLOAT those of INCRBYFLOAT. A long double has every 64-bit integer, and the
-sum and difference of any two: so both are added as `longdouble` does.
+It counts like INCRBY or, with BYFLOAT, like INCRBYFLOAT. Both modes use `longdouble` arithmetic, because a long double
+represents every 64-bit integer, and the sum or difference of any two, exactly.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _KNOWN: Final = _WITH_TEXT | {b"SATURATE", b"ENX", b"PERSIST"}
 
 
 def _options(args: list[bytes]) -> tuple[dict[bytes, bytes], LongDouble]:
-    """What stands behind the key, and the increment. Raises RespError."""
+    """Parses the arguments after the key into the options and the increment. Raises RespError."""
     found: dict[bytes, bytes] = {}
     increment: LongDouble = (1, 0)
     words = iter(args)
@@ -49,15 +49,15 @@ def _options(args: list[bytes]) -> tuple[dict[bytes, bytes], LongDouble]:
 
 
 class _Numbers:
-    """Integers, or with `is_float` what INCRBYFLOAT counts with."""
+    """Parses and formats the counter's numbers: 64-bit integers, or long doubles if `is_float` is set."""
 
     def __init__(self, is_float: bool) -> None:
         self.is_float = is_float
-        self.least: LongDouble = longdouble.minus(longdouble.MAX) if is_float else (INT_MIN, 0)
-        self.most: LongDouble = longdouble.MAX if is_float else (INT_MAX, 0)
+        self.minimum: LongDouble = longdouble.minus(longdouble.MAX) if is_float else (INT_MIN, 0)
+        self.maximum: LongDouble = longdouble.MAX if is_float else (INT_MAX, 0)
 
     def parse(self, text: bytes, what: str) -> LongDouble:
-        """Raises RespError, which calls it `what`."""
+        """Parses a number. Raises RespError, whose message refers to the number as `what`."""
         if not self.is_float:
             return integer_else(text, f"{what} is not an integer or out of range"), 0
         found = longdouble.parse(text)
@@ -82,14 +82,16 @@ class _Numbers:
     access="RW access update",
     group="string",
     since="8.8.0",
-    summary="Add to a number within bounds, and say when it expires",
+    summary="Increment a number within bounds and set its expiry",
     syntax="key [increment: BYFLOAT float:double | BYINT integer] [SATURATE] [LBOUND lowerbound:double] "
     "[UBOUND upperbound:double] [expiration: EX seconds:integer | PX milliseconds:integer | "
     "EXAT unix-time-seconds:unix-time | PXAT unix-time-milliseconds:unix-time | PERSIST] [ENX]",
 )
 def increx(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    """The new number, and by how much it has changed: 0 if it would be out of bounds, unless SATURATE makes it the
-    bound."""
+    """Returns the new value and the applied increment.
+
+    A result outside the bounds leaves the value unchanged, unless SATURATE clamps it to the bound.
+    """
     key, (options, increment) = args[1], _options(args[2:])
     numbers = _Numbers(b"BYFLOAT" in options)
     lower, upper = _bounds(numbers, options)
@@ -97,9 +99,9 @@ def increx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     text, old_ms = db.string_and_expiry(key)
     old = numbers.parse(b"0" if text is None else text, "value")
     total = longdouble.add(old, increment)
-    if total is None:  # beyond the largest number there is
+    if total is None:  # overflow
         total = -math.inf if longdouble.is_less(increment, (0, 0)) else math.inf
-    bounded = _between(total, lower, upper)
+    bounded = _clamp(total, lower, upper)
     if bounded != total:
         if b"SATURATE" not in options:
             return [numbers.reply(old), numbers.reply((0, 0))]
@@ -109,25 +111,25 @@ def increx(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def _bounds(numbers: _Numbers, options: dict[bytes, bytes]) -> tuple[LongDouble, LongDouble]:
-    """The least and the most that is allowed, both numbers that there are. Raises RespError."""
-    lower = numbers.parse(options[b"LBOUND"], "LBOUND") if b"LBOUND" in options else numbers.least
-    upper = numbers.parse(options[b"UBOUND"], "UBOUND") if b"UBOUND" in options else numbers.most
+    """Returns the lower and upper bound, clamped to the representable range. Raises RespError."""
+    lower = numbers.parse(options[b"LBOUND"], "LBOUND") if b"LBOUND" in options else numbers.minimum
+    upper = numbers.parse(options[b"UBOUND"], "UBOUND") if b"UBOUND" in options else numbers.maximum
     if longdouble.is_less(upper, lower):
         raise errors.generic("LBOUND can't be greater than UBOUND")
-    return _between(lower, numbers.least, numbers.most), _between(upper, numbers.least, numbers.most)
+    return _clamp(lower, numbers.minimum, numbers.maximum), _clamp(upper, numbers.minimum, numbers.maximum)
 
 
 def _expiry(db: Db, options: dict[bytes, bytes]) -> int:
-    """The expiry asked for; NO_EXPIRY if none. Raises RespError."""
+    """Returns the requested expiry, or NO_EXPIRY. Raises RespError."""
     if b"ENX" in options and options.keys().isdisjoint(EXPIRE_OPTIONS):
         raise errors.generic("ENX flag requires an expiration")
-    asked = Options()
+    requested = Options()
     for kind in options.keys() & EXPIRE_OPTIONS.keys():
-        asked.expire_kind, asked.expire_text = kind, options[kind]
-    return asked.at_ms("increx", db)
+        requested.expire_kind, requested.expire_text = kind, options[kind]
+    return requested.at_ms("increx", db)
 
 
-def _between(value: LongDouble, lower: LongDouble, upper: LongDouble) -> LongDouble:
+def _clamp(value: LongDouble, lower: LongDouble, upper: LongDouble) -> LongDouble:
     if longdouble.is_less(value, lower):
         return lower
     return upper if longdouble.is_less(upper, value) else value

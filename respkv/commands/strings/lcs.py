@@ -1,10 +1,10 @@
-"""The longest common subsequence of two strings, in whole rows of the table at a time.
+"""Computes the longest common subsequence (LCS) of two strings, one whole table row at a time.
 
-The table of LCS lengths of all prefixes differs by at most one between neighbours, so a row is a string of bits: bit k
-is 0 where prefix k+1 of the long string gains one over prefix k. A row follows from the one before by a few operations
-on big integers (Hyyrö, "Bit-Parallel LCS-length Computation Revisited", 2004): a table of 10^8 cells takes well under a
-second. `matches` then walks back through the stored rows by the same choices as Redis, as there may be several longest
-subsequences and clients compare results.
+Adjacent cells in the table of prefix LCS lengths differ by at most one, so a row is a bit string: bit k is 0 where
+prefix k+1 of the longer string gains one over prefix k. Each row follows from the previous one by a few big-integer
+operations (Hyyrö, "Bit-Parallel LCS-length Computation Revisited", 2004), so 10^8 cells take well under a second.
+`matches` backtracks through the stored rows with the same tie-breaking as Redis, because the LCS is not unique and
+clients compare results.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 
 class Match(NamedTuple):
-    """`length` bytes that are the same from `first` on in the first string and from `second` on in the second."""
+    """A run of `length` equal bytes, at offset `first` in the first string and `second` in the second."""
 
     first: int
     second: int
@@ -39,7 +39,7 @@ def matches(first: bytes, second: bytes) -> list[Match]:
 
 
 def _masks(short: bytes, long: bytes) -> dict[int, int]:
-    """For each byte of `short` the positions in `long` where it stands, as set bits."""
+    """Returns, for each byte value in `short`, a bit mask of its positions in `long`."""
     backwards = long[::-1]
     masks = {}
     for byte in set(short):
@@ -55,7 +55,7 @@ def _next_row(row: int, mask: int) -> int:
 
 
 def _rows(short: bytes, long: bytes, masks: dict[int, int]) -> list[int]:
-    """Row n is that of the first n bytes of `short`."""
+    """Returns all rows of the table. Row n corresponds to the first n bytes of `short`."""
     every = (1 << len(long)) - 1
     rows = [every]
     for byte in short:
@@ -64,10 +64,10 @@ def _rows(short: bytes, long: bytes, masks: dict[int, int]) -> list[int]:
 
 
 def _walk(short: bytes, long: bytes, masks: dict[int, int], *, short_is_first: bool) -> list[Match]:
-    """Back from the end, with `first` in the matches for `short`.
+    """Backtracks from the end of the table. In the returned matches, `first` is the offset in `short`.
 
-    Where the bytes differ Redis goes back in the first string if that loses nothing and going back in the second does,
-    and in the second otherwise. Steps back in `long` are taken together, up to where something changes.
+    Where the bytes differ, Redis steps back in the first string if that preserves the LCS length and a step in the
+    second does not; otherwise it steps back in the second. Consecutive steps in `long` are taken at once.
     """
     rows = _rows(short, long, masks)
     found: list[Match] = []
@@ -80,7 +80,7 @@ def _walk(short: bytes, long: bytes, masks: dict[int, int], *, short_is_first: b
             i, j = i - size, j - size
             found.append(Match(i, j, size))
             continue
-        stops = ~rows[i] | masks[short[i - 1]]  # where the bytes are equal, or going back in `long` loses
+        stops = ~rows[i] | masks[short[i - 1]]  # the bytes are equal, or a step in `long` shortens the LCS
         below = (1 << j) - 1
         if short_is_first:
             may_step = bool(rows[i] >> (j - 1) & 1)

@@ -1,4 +1,4 @@
-"""Parts of strings: GETRANGE, SUBSTR, SETRANGE, and what two strings have in common: LCS."""
+"""The substring commands GETRANGE, SUBSTR and SETRANGE, and LCS."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from respkv.keyspace.events import STRING
 from respkv.reply import Reply, RespError
 
 _RANGE_COMPLEXITY = "O(N) for N bytes returned"
-_CELL_BYTES = 4  # of Redis's table, which decides how long the strings of LCS may be
+_CELL_BYTES = 4  # the cell size of Redis's LCS table, which limits the length of the strings
 
 
 @command(
@@ -65,8 +65,8 @@ def substr(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW update",
     group="string",
     since="2.2.0",
-    summary="Replace some bytes of a string",
-    complexity="O(1) for a short part, else O(M) for its M bytes",
+    summary="Overwrite bytes of a string at an offset",
+    complexity="O(1) for a short value, otherwise O(M) for its M bytes",
     syntax="key offset:integer value",
 )
 def setrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -76,7 +76,7 @@ def setrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if not part:
         return db.string_length(key) or 0
     if offset + len(part) > ctx.value_bytes_max:
-        db.string_length(key)  # another type is the first thing to complain about
+        db.string_length(key)  # WRONGTYPE takes precedence
         raise errors.string_too_long()
     length = db.write_part(key, offset, part)
     db.notify(STRING, b"setrange", key)
@@ -84,7 +84,7 @@ def setrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 class _Options(NamedTuple):
-    """What is asked of LCS beside the keys."""
+    """The options of LCS."""
 
     length: bool = False
     indexes: bool = False
@@ -93,7 +93,7 @@ class _Options(NamedTuple):
 
 
 def _lcs_options(args: list[bytes]) -> _Options:
-    """Raises RespError."""
+    """Parses the options of LCS. Raises RespError."""
     options = _Options()
     words = iter(args[3:])
     for word in words:

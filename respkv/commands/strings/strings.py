@@ -1,7 +1,7 @@
 """The string commands: SET and GET with their variants, counters, APPEND, and the multi-key forms.
 
-Checks come in Redis's order (syntax, numbers, type, condition), as a client sees which error wins. Every number that is
-stored is in canonical form, so that it reads back as a number.
+Arguments are checked in Redis's order (syntax, numbers, type, condition), because that determines which error a client
+sees. Numbers are stored in canonical form, so that they can be parsed again.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from respkv.keyspace.db import NO_EXPIRY, Db
 from respkv.keyspace.events import GENERIC, STRING
 from respkv.reply import OK, Reply
 
-# Option name to (unit in ms, whether it counts from now).
+# Maps each expiry option to its unit in ms and whether it is relative to now.
 EXPIRE_OPTIONS = {b"EX": (1000, True), b"PX": (1, True), b"EXAT": (1000, False), b"PXAT": (1, False)}
 _CONDITIONS = frozenset((*CONDITIONS, b"NX", b"XX"))
 _WITH_TEXT = frozenset((*CONDITIONS, *EXPIRE_OPTIONS))
@@ -32,21 +32,20 @@ _WITH_TEXT = frozenset((*CONDITIONS, *EXPIRE_OPTIONS))
 _GETEX_OPTIONS = frozenset((*EXPIRE_OPTIONS, b"PERSIST"))
 _MSETEX_OPTIONS = frozenset((*EXPIRE_OPTIONS, b"KEEPTTL", b"NX", b"XX"))
 _SET_OPTIONS = frozenset((*_MSETEX_OPTIONS, *CONDITIONS, b"GET"))
-_OFTEN_BYTES_MAX = 20  # as long as a time may be
+_CACHED_BYTES_MAX = 20  # the maximum length of a time argument
 
 
 class Options:
-    """What stands behind the value of SET or the key of GETEX. At most one kind of expiry, possibly repeated, and one
-    condition."""
+    """The options of SET, GETEX and MSETEX: at most one kind of expiry and one condition, each of which may repeat."""
 
-    condition = b""  # NX, XX, or one of `comparing`
+    condition = b""  # NX, XX, or one of `CONDITIONS`
     expected = b""
     get = False
     expire_kind = b""  # EX, PX, EXAT, PXAT, KEEPTTL, PERSIST, or none
     expire_text = b""
 
     def at_ms(self, name: str, db: Db) -> int:
-        """The expiry asked for; NO_EXPIRY if none."""
+        """Returns the requested expiry, or NO_EXPIRY. `name` is the command name for errors."""
         if self.expire_kind not in EXPIRE_OPTIONS:
             return NO_EXPIRY
         unit_ms, relative = EXPIRE_OPTIONS[self.expire_kind]
@@ -54,7 +53,7 @@ class Options:
 
     @classmethod
     def parse(cls, args: Sequence[bytes], known: AbstractSet[bytes]) -> Options:
-        """Raises RespError (syntax error)."""
+        """Parses `args`, accepting only the options in `known`. Raises RespError (syntax error)."""
         found, words = cls(), iter(args)
         for word in words:
             option = word.upper()
@@ -77,13 +76,13 @@ class Options:
 
 
 def _options(args: Sequence[bytes], known: AbstractSet[bytes]) -> Options:
-    """`Options.parse`, which is slow beside the rest of a command, for what clients say again and again."""
-    is_short = 0 < len(args) <= 2 and len(args[-1]) <= _OFTEN_BYTES_MAX
-    return _often(known, *args) if is_short else Options.parse(args, known)
+    """Parses options, caching short and therefore common ones, because parsing is slow relative to the command."""
+    is_short = 0 < len(args) <= 2 and len(args[-1]) <= _CACHED_BYTES_MAX
+    return _parse_cached(known, *args) if is_short else Options.parse(args, known)
 
 
 @lru_cache(1024)
-def _often(known: AbstractSet[bytes], *args: bytes) -> Options:
+def _parse_cached(known: AbstractSet[bytes], *args: bytes) -> Options:
     return Options.parse(args, known)
 
 
@@ -101,11 +100,11 @@ def _often(known: AbstractSet[bytes], *args: bytes) -> Options:
     "[expiration: EX seconds:integer@2.6.12 | PX milliseconds:integer@2.6.12 | "
     "EXAT unix-time-seconds:unix-time@6.2.0 | PXAT unix-time-milliseconds:unix-time@6.2.0 | KEEPTTL@6.0.0]",
     history=(
-        "2.6.12 Takes `NX`, `XX`, `EX` and `PX`",
-        "6.0.0 Takes `KEEPTTL`",
-        "6.2.0 Takes `EXAT`, `PXAT` and `GET`",
-        "7.0.0 Takes `GET` together with `NX`",
-        "8.4.0 Takes `IFEQ`, `IFNE`, `IFDEQ` and `IFDNE`",
+        "2.6.12 Accepts `NX`, `XX`, `EX` and `PX`",
+        "6.0.0 Accepts `KEEPTTL`",
+        "6.2.0 Accepts `EXAT`, `PXAT` and `GET`",
+        "7.0.0 Accepts `GET` together with `NX`",
+        "8.4.0 Accepts `IFEQ`, `IFNE`, `IFDEQ` and `IFDNE`",
     ),
 )
 def set_(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -162,7 +161,7 @@ def setnx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="OW update",
     group="string",
     since="2.0.0",
-    summary="Set a string that expires after some seconds",
+    summary="Set a string with a time to live in seconds",
     syntax="key seconds:integer value",
 )
 def setex(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -179,7 +178,7 @@ def setex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="OW update",
     group="string",
     since="2.6.0",
-    summary="Set a string that expires after some milliseconds",
+    summary="Set a string with a time to live in milliseconds",
     syntax="key milliseconds:integer value",
 )
 def psetex(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -250,7 +249,7 @@ def getdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key_notes="Writes when the expiry changes",
     group="string",
     since="6.2.0",
-    summary="Read a string and change when it expires",
+    summary="Read a string and change its expiry",
     syntax="key [expiration: EX seconds:integer | PX milliseconds:integer | "
     "EXAT unix-time-seconds:unix-time | PXAT unix-time-milliseconds:unix-time | PERSIST]",
 )
@@ -278,8 +277,8 @@ def getex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW insert",
     group="string",
     since="2.0.0",
-    summary="Add to the end of a string",
-    complexity="O(1) for a short addition",
+    summary="Append bytes to a string",
+    complexity="O(1) for a short suffix",
     syntax="key value",
 )
 def append(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -296,7 +295,7 @@ def append(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO",
     group="string",
     since="2.2.0",
-    summary="Tell how long a string is",
+    summary="Return the length of a string in bytes",
     syntax="key",
 )
 def strlen(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -321,7 +320,7 @@ def _add(db: Db, key: bytes, increment: int) -> int:
     access="RW access update",
     group="string",
     since="1.0.0",
-    summary="Add one to an integer",
+    summary="Increment an integer by one",
     syntax="key",
 )
 def incr(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -336,7 +335,7 @@ def incr(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW access update",
     group="string",
     since="1.0.0",
-    summary="Subtract one from an integer",
+    summary="Decrement an integer by one",
     syntax="key",
 )
 def decr(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -351,7 +350,7 @@ def decr(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW access update",
     group="string",
     since="1.0.0",
-    summary="Add to an integer",
+    summary="Increment an integer by a given amount",
     syntax="key increment:integer",
 )
 def incrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -366,7 +365,7 @@ def incrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW access update",
     group="string",
     since="1.0.0",
-    summary="Subtract from an integer",
+    summary="Decrement an integer by a given amount",
     syntax="key decrement:integer",
 )
 def decrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -384,7 +383,7 @@ def decrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW access update",
     group="string",
     since="2.6.0",
-    summary="Add to a floating-point number",
+    summary="Increment a floating-point number by a given amount",
     syntax="key increment:double",
 )
 def incrbyfloat(db: Db, args: list[bytes], ctx: Context) -> Reply:

@@ -1,6 +1,6 @@
-"""Sorted sets of places, with the numbers of `geohash` as scores: GEOADD, GEOPOS, GEODIST, GEOHASH, and searches.
+"""The geospatial commands, which store positions in sorted sets with their geohash as the score.
 
-A search reads the members of up to nine cells around its centre, however many there are elsewhere.
+A search reads only the members of up to nine cells around its centre, regardless of the size of the set.
 """
 
 from __future__ import annotations
@@ -15,27 +15,27 @@ from respkv.commands.core.context import Context
 from respkv.commands.core.results import store
 from respkv.commands.core.table import KeySpec, command
 from respkv.commands.zsets import geohash
-from respkv.commands.zsets.geohash import LATITUDE_MAX, LONGITUDE_MAX, Box, Circle, Place, Polygon, Shape
+from respkv.commands.zsets.geohash import LATITUDE_MAX, LONGITUDE_MAX, Box, Circle, Point, Polygon, Shape
 from respkv.commands.zsets.sorted_sets import zadd
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.db import Db
 from respkv.reply import NULL_ARRAY, Decimal, Reply, RespError
 
 _METRES: Final = {b"M": 1.0, b"KM": 1000.0, b"FT": 0.3048, b"MI": 1609.34}
-_METRES_MAX: Final = 1e9  # everything is nearer
-_AT_ONCE: Final = 1000
+_METRES_MAX: Final = 1e9  # exceeds any distance on Earth
+_BATCH_MEMBERS: Final = 1000
 
 
-def _place(longitude: bytes, latitude: bytes) -> Place:
-    """Raises RespError."""
-    found = Place(double(longitude), double(latitude))
+def _parse_point(longitude: bytes, latitude: bytes) -> Point:
+    """Parses and validates a pair of coordinates. Raises RespError."""
+    found = Point(double(longitude), double(latitude))
     if abs(found.longitude) > LONGITUDE_MAX or abs(found.latitude) > LATITUDE_MAX:
         raise errors.generic(f"invalid longitude,latitude pair {found.longitude:f},{found.latitude:f}")
     return found
 
 
 def _unit(text: bytes) -> float:
-    """How many metres it has. Raises RespError."""
+    """Parses a distance unit and returns its length in metres. Raises RespError."""
     found = _METRES.get(text.upper())
     if found is None:
         raise errors.generic("unsupported unit provided. please use M, KM, FT, MI")
@@ -43,7 +43,7 @@ def _unit(text: bytes) -> float:
 
 
 def _length(text: bytes, name: str) -> float:
-    """Raises RespError."""
+    """Parses a length, which the error message calls `name`. Raises RespError."""
     try:
         return double(text)
     except RespError:
@@ -51,7 +51,7 @@ def _length(text: bytes, name: str) -> float:
 
 
 def _circle(radius: bytes, unit: bytes) -> tuple[Shape, float]:
-    """The area, and its unit in metres. Raises RespError."""
+    """Parses a radius and unit. Returns the circle, and the unit's length in metres. Raises RespError."""
     length = _length(radius, "radius")
     if length < 0:
         raise errors.generic("radius cannot be negative")
@@ -60,7 +60,7 @@ def _circle(radius: bytes, unit: bytes) -> tuple[Shape, float]:
 
 
 def _box(width: bytes, height: bytes, unit: bytes) -> tuple[Shape, float]:
-    """The same."""
+    """Parses a width, height and unit. Returns the box, and the unit's length in metres. Raises RespError."""
     lengths = _length(width, "width"), _length(height, "height")
     if min(lengths) < 0:
         raise errors.generic("height or width cannot be negative")
@@ -69,12 +69,12 @@ def _box(width: bytes, height: bytes, unit: bytes) -> tuple[Shape, float]:
 
 
 def _polygon(words: Sequence[bytes]) -> tuple[Polygon, int]:
-    """The area behind BYPOLYGON, and how many words tell it. Raises RespError."""
+    """Parses the arguments of BYPOLYGON. Returns the polygon and the number of arguments used. Raises RespError."""
     count = integer_else(words[0], "invalid number of vertices")
     if count < 3 or len(words) <= 2 * count:
         raise errors.generic("GEOSEARCH BYPOLYGON must have at least 3 vertices")
     corners = zip(words[1 : 2 * count : 2], words[2 : 2 * count + 1 : 2], strict=True)
-    return Polygon(tuple(_place(*each) for each in corners)), 1 + 2 * count
+    return Polygon(tuple(_parse_point(*each) for each in corners)), 1 + 2 * count
 
 
 def _distance_text(length: float) -> bytes:
@@ -82,11 +82,11 @@ def _distance_text(length: float) -> bytes:
     return b"%d.%04d" % (whole, rest)
 
 
-def _coordinates(place: Place) -> list[Decimal]:
-    return [Decimal((b"%.17f" % degrees).rstrip(b"0").rstrip(b".")) for degrees in place]
+def _coordinates(point: Point) -> list[Decimal]:
+    return [Decimal((b"%.17f" % degrees).rstrip(b"0").rstrip(b".")) for degrees in point]
 
 
-# --- members and their places ---
+# --- members and their positions ---
 
 
 @command(
@@ -97,11 +97,11 @@ def _coordinates(place: Place) -> list[Decimal]:
     access="RW update",
     group="geo",
     since="3.2.0",
-    summary="Add members with a place each, or move them",
-    complexity="O(log(N)) a member",
+    summary="Add members with coordinates, or update their coordinates",
+    complexity="O(log(N)) per member",
     syntax="key [condition: NX | XX]@6.2.0 [change=CH@6.2.0] "
     "(longitude_latitude_member: longitude:double latitude:double member)...",
-    history=("6.2.0 Takes `CH`, `NX` and `XX`",),
+    history=("6.2.0 Accepts `CH`, `NX` and `XX`",),
 )
 def geoadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     at = 2
@@ -112,7 +112,7 @@ def geoadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
         raise errors.syntax()
     scored = []
     for longitude, latitude, member in zip(words[::3], words[1::3], words[2::3], strict=True):
-        scored += [b"%d" % geohash.score_of(_place(longitude, latitude)), member]
+        scored += [b"%d" % geohash.score_of(_parse_point(longitude, latitude)), member]
     return zadd(db, [b"ZADD", args[1], *options, *scored], ctx)
 
 
@@ -129,13 +129,13 @@ def _scores(db: Db, key: bytes, members: Sequence[bytes]) -> list[float | None]:
     access="RO access",
     group="geo",
     since="3.2.0",
-    summary="Read the places of members",
+    summary="Read the coordinates of members",
     complexity="O(N) for N members",
     syntax="key member...",
 )
 def geopos(db: Db, args: list[bytes], ctx: Context) -> Reply:
     scores = _scores(db, args[1], args[2:])
-    return [NULL_ARRAY if score is None else _coordinates(geohash.place_of(score)) for score in scores]
+    return [NULL_ARRAY if score is None else _coordinates(geohash.point_of(score)) for score in scores]
 
 
 @command(
@@ -146,8 +146,8 @@ def geopos(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="geo",
     since="3.2.0",
-    summary="Read the places of members as geohash.org writes them",
-    complexity="O(log(N)) a member",
+    summary="Read the positions of members as standard geohash strings",
+    complexity="O(log(N)) per member",
     syntax="key member...",
 )
 def geohash_(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -165,7 +165,7 @@ _UNITS: Final = "unit: M | KM | FT | MI"
     access="RO access",
     group="geo",
     since="3.2.0",
-    summary="Tell how far it is from one member to another",
+    summary="Return the distance between two members",
     complexity="O(log(N))",
     syntax=f"key member1 member2 [{_UNITS}]",
 )
@@ -176,7 +176,7 @@ def geodist(db: Db, args: list[bytes], ctx: Context) -> Reply:
     one, other = _scores(db, args[1], args[2:4])
     if one is None or other is None:
         return None
-    return _distance_text(geohash.distance(geohash.place_of(one), geohash.place_of(other)) / metres)
+    return _distance_text(geohash.distance(geohash.point_of(one), geohash.point_of(other)) / metres)
 
 
 # --- searches ---
@@ -186,39 +186,41 @@ class _Found(NamedTuple):
     distance: float
     member: bytes
     score: float
-    place: Place
+    point: Point
 
 
 class _Search:
-    """What a search is asked for. `value` is what it searches; None if that is absent."""
+    """The parameters of a search. `value` is the sorted set to search, or None if the key does not exist."""
 
     def __init__(self, db: Db, key: bytes) -> None:
         self.value = db.collection(SortedSetValue, key)
-        self.center: Place | None = None
+        self.center: Point | None = None
         self.shape: Shape | None = None
-        self.metres = 1.0  # of the unit
+        self.metres = 1.0  # the length of the distance unit
         self.count = 0
         self.takes_any = False
         self.order = b""
-        self.told: set[bytes] = set()
+        self.with_options: set[bytes] = set()
         self.target: bytes | None = None
         self.stores_distance = False
 
-    def member_place(self, member: bytes) -> Place:
-        """Any if there is nothing to search. Raises RespError."""
+    def member_point(self, member: bytes) -> Point:
+        """Returns a member's position, or an arbitrary one if the key does not exist. Raises RespError."""
         if self.value is None:
-            return Place(0.0, 0.0)
+            return Point(0.0, 0.0)
         score = self.value.get(member)
         if score is None:
             raise errors.generic("could not decode requested zset member")
-        return geohash.place_of(score)
+        return geohash.point_of(score)
 
     def read_common(self, words: Sequence[bytes], at: int) -> int:
-        """Reads an option that all searches have, and returns how many words it has; 0 if there is none at `at`. Raises
-        RespError."""
+        """Parses an option at `at` that all search commands share. Raises RespError.
+
+        Returns the number of arguments consumed, which is 0 for any other option.
+        """
         word = words[at].upper()
         if word in (b"WITHDIST", b"WITHHASH", b"WITHCOORD"):
-            self.told.add(word)
+            self.with_options.add(word)
         elif word == b"ANY":
             self.takes_any = True
         elif word in (b"ASC", b"DESC"):
@@ -233,12 +235,12 @@ class _Search:
         return 1
 
     def check(self, storing: str) -> None:
-        """Raises RespError for options that do not go together."""
-        if self.target is not None and self.told:
+        """Raises RespError if a storing search has WITH options. `storing` names the command in the message."""
+        if self.target is not None and self.with_options:
             raise errors.generic(f"{storing} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
 
     def found(self) -> list[_Found]:
-        """The members in the order asked for."""
+        """Returns the matching members in the requested order."""
         if self.takes_any and not self.count:
             raise errors.generic("the ANY argument requires COUNT argument")
         if self.value is None:
@@ -253,44 +255,44 @@ class _Search:
         assert center is not None
         assert shape is not None
         for member, score in _between(value, geohash.ranges(center, shape)):
-            place = geohash.place_of(score)
-            distance = shape.distance(center, place)
+            point = geohash.point_of(score)
+            distance = shape.distance(center, point)
             if distance is not None:
-                yield _Found(distance, member, score, place)
+                yield _Found(distance, member, score, point)
 
-    def answer(self, db: Db, event: bytes) -> Reply:
-        """Stores or tells what was found."""
+    def execute(self, db: Db, event: bytes) -> Reply:
+        """Runs the search, and either stores the result or returns it as the reply."""
         found = self.found()
         if self.target is not None:
             metres = self.metres if self.stores_distance else 0
             scores = {each.member: each.distance / metres if metres else each.score for each in found}
             return store(db, SortedSetValue, event, self.target, scores)
-        return [self._told(each) for each in found] if self.told else [each.member for each in found]
+        return [self._member_reply(each) for each in found] if self.with_options else [each.member for each in found]
 
-    def _told(self, found: _Found) -> list[Reply]:
+    def _member_reply(self, found: _Found) -> list[Reply]:
         reply: list[Reply] = [found.member]
-        if b"WITHDIST" in self.told:
+        if b"WITHDIST" in self.with_options:
             reply.append(_distance_text(found.distance / self.metres))
-        if b"WITHHASH" in self.told:
+        if b"WITHHASH" in self.with_options:
             reply.append(int(found.score))
-        if b"WITHCOORD" in self.told:
-            reply.append(_coordinates(found.place))
+        if b"WITHCOORD" in self.with_options:
+            reply.append(_coordinates(found.point))
         return reply
 
 
 def _between(value: SortedSetValue, ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[bytes, float]]:
-    """The members with these scores, some at a time."""
+    """Yields the members whose scores are in the half-open `ranges`, loading them in batches."""
     for first, end in ranges:
         start, stop = value.position((first, b"")), value.position((end, b""))
-        for at in range(start, stop, _AT_ONCE):
-            yield from value.slice(at, min(at + _AT_ONCE, stop))
+        for at in range(start, stop, _BATCH_MEMBERS):
+            yield from value.slice(at, min(at + _BATCH_MEMBERS, stop))
 
 
 # --- GEOSEARCH ---
 
 
 def _search(db: Db, args: list[bytes], at: int, target: bytes | None) -> Reply:
-    """GEOSEARCH with its key at `at`."""
+    """Implements GEOSEARCH and GEOSEARCHSTORE. The source key is at index `at`."""
     search, words = _Search(db, args[at]), args[at + 1 :]
     search.target = target
     at = from_member = 0
@@ -304,10 +306,10 @@ def _search(db: Db, args: list[bytes], at: int, target: bytes | None) -> Reply:
         elif word in (b"FROMMEMBER", b"FROMLONLAT") and isinstance(search.shape, Polygon):
             raise errors.syntax()
         elif word == b"FROMMEMBER" and left >= 1 and (search.center is None or from_member):
-            search.center, from_member = search.member_place(words[at + 1]), True
+            search.center, from_member = search.member_point(words[at + 1]), True
             at += 2
         elif word == b"FROMLONLAT" and left >= 2 and not from_member:
-            search.center = _place(words[at + 1], words[at + 2])
+            search.center = _parse_point(words[at + 1], words[at + 2])
             at += 3
         elif word == b"BYRADIUS" and left >= 2 and isinstance(search.shape, Circle | None):
             search.shape, search.metres = _circle(words[at + 1], words[at + 2])
@@ -327,7 +329,7 @@ def _search(db: Db, args: list[bytes], at: int, target: bytes | None) -> Reply:
         raise errors.generic(f"exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}")
     if search.shape is None:
         raise errors.generic(f"exactly one of BYRADIUS and BYBOX can be specified for {name}")
-    return search.answer(db, b"geosearchstore")
+    return search.execute(db, b"geosearchstore")
 
 
 _RADIUS_COMPLEXITY: Final = "O(N+log(M)) for M members, N of them near the area"
@@ -338,8 +340,8 @@ _SEARCH_SYNTAX: Final = (
     "| (polygon: BYPOLYGON num-vertices:integer (vertices: longitude:double latitude:double)...)@9.0.0) "
     "[order: ASC | DESC] [count: COUNT count:integer [ANY]]"
 )
-_UPPER: Final = "7.0.0 Takes units in upper case"
-_POLYGONS: Final = "9.0.0 Takes `BYPOLYGON`, which has its middle itself"
+_UNITS_HISTORY: Final = "7.0.0 Accepts units in upper case"
+_POLYGON_HISTORY: Final = "9.0.0 Accepts `BYPOLYGON`, which needs no centre"
 
 
 @command(
@@ -353,7 +355,7 @@ _POLYGONS: Final = "9.0.0 Takes `BYPOLYGON`, which has its middle itself"
     summary="Find the members in an area",
     complexity=_RADIUS_COMPLEXITY,
     syntax=f"key {_SEARCH_SYNTAX} [WITHCOORD] [WITHDIST] [WITHHASH]",
-    history=(_UPPER, _POLYGONS),
+    history=(_UNITS_HISTORY, _POLYGON_HISTORY),
 )
 def geosearch(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _search(db, args, 1, None)
@@ -370,7 +372,7 @@ def geosearch(db: Db, args: list[bytes], ctx: Context) -> Reply:
     summary="Store the members in an area as another sorted set",
     complexity=_RADIUS_COMPLEXITY,
     syntax=f"destination:key source:key#1 {_SEARCH_SYNTAX} [STOREDIST]",
-    history=(_UPPER, _POLYGONS),
+    history=(_UNITS_HISTORY, _POLYGON_HISTORY),
 )
 def geosearchstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _search(db, args, 2, args[1])
@@ -383,9 +385,9 @@ def _radius(db: Db, args: list[bytes], *, by_member: bool, stores: bool) -> Repl
     search = _Search(db, args[1])
     at = 5 if by_member else 6
     if not by_member:
-        search.center = _place(args[2], args[3])
+        search.center = _parse_point(args[2], args[3])
     elif search.value is not None:
-        search.center = search.member_place(args[2])
+        search.center = search.member_point(args[2])
     if search.center is not None:
         search.shape, search.metres = _circle(args[at - 2], args[at - 1])
     while at < len(args):
@@ -398,11 +400,11 @@ def _radius(db: Db, args: list[bytes], *, by_member: bool, stores: bool) -> Repl
         else:
             raise errors.syntax()
     search.check("STORE option in GEORADIUS")
-    return search.answer(db, b"georadiusstore")
+    return search.execute(db, b"georadiusstore")
 
 
 def _radius_keys(args: Sequence[bytes]) -> list[bytes]:
-    """The key that is searched, and the one behind the last STORE or STOREDIST."""
+    """Returns the source key and the destination of the last STORE or STOREDIST option."""
     at, targets = 5, []
     while at + 1 < len(args):
         if args[at].upper() in (b"STORE", b"STOREDIST"):
@@ -423,7 +425,7 @@ _AROUND_MEMBER: Final = f"key member {_RADIUS}"
 _ANY: Final = "[count: COUNT count:integer [ANY]@6.2.0] [order: ASC | DESC]"
 _ANY_MEMBER: Final = "[count: COUNT count:integer [ANY]] [order: ASC | DESC]"
 _STORE: Final = " [STORE key#1] [STOREDIST key#2]"
-_ANY_HISTORY: Final = "6.2.0 Takes `ANY` with `COUNT`"
+_ANY_HISTORY: Final = "6.2.0 Accepts `ANY` with `COUNT`"
 
 
 @command(
@@ -438,7 +440,7 @@ _ANY_HISTORY: Final = "6.2.0 Takes `ANY` with `COUNT`"
     summary="Find or store the members in a circle",
     complexity=_RADIUS_COMPLEXITY,
     syntax=_AROUND + _ANY + _STORE,
-    history=(_ANY_HISTORY, _UPPER),
+    history=(_ANY_HISTORY, _UNITS_HISTORY),
     deprecated="6.2.0 `GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument",
 )
 def georadius(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -472,10 +474,10 @@ def georadius_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
     keys_of=_radius_keys,
     group="geo",
     since="3.2.0",
-    summary="Find or store the members around one of them",
+    summary="Find or store the members within a radius of a member",
     complexity=_RADIUS_COMPLEXITY,
     syntax=_AROUND_MEMBER + _ANY_MEMBER + _STORE,
-    history=(_UPPER,),
+    history=(_UNITS_HISTORY,),
     deprecated="6.2.0 `GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` and `FROMMEMBER` arguments",
 )
 def georadiusbymember(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -490,7 +492,7 @@ def georadiusbymember(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="geo",
     since="3.2.10",
-    summary="Find the members around one of them",
+    summary="Find the members within a radius of a member",
     complexity=_RADIUS_COMPLEXITY,
     syntax=_AROUND_MEMBER + _ANY_MEMBER,
     deprecated="6.2.0 `GEOSEARCH` with the `BYRADIUS` and `FROMMEMBER` arguments",

@@ -1,7 +1,7 @@
-"""Places on Earth as numbers of 52 bits, as Redis keeps them: near ones have near numbers.
+"""Encodes positions on Earth as 52-bit geohashes, as Redis does, so that nearby points tend to have close values.
 
-A number has the bits of longitude and latitude in turn, 26 of each, the highest of longitude first: its first 2n bits
-are one of 4**n equal cells. Latitudes end at 85.05 degrees, where the Mercator projection of web maps does.
+A geohash interleaves 26 bits each of longitude and latitude, starting with the highest bit of the longitude. Its first
+2n bits identify one of 4**n equal cells. Latitudes are limited to 85.05 degrees, as in the Web Mercator projection.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ _RADIAN: Final = pi / 180.0
 _LEVELS: Final = 26
 _WORD: Final = (1 << 64) - 1
 _ALPHABET: Final = "0123456789bcdefghjkmnpqrstuvwxyz"
-# Bits with 2, 4, 8 ... others between them, in two words of 64 bits at once: latitudes below, longitudes above.
+# The shifts and masks that interleave bits, for two 64-bit words at once: latitude in the low word, longitude in the
+# high word.
 _SPREAD: Final = tuple(
     (shift, mask | mask << 64)
     for shift, mask in (
@@ -28,22 +29,22 @@ _SPREAD: Final = tuple(
 _GATHER: Final = tuple((_SPREAD[at][0], _SPREAD[at - 1][1]) for at in range(5, 0, -1))
 
 
-class Place(NamedTuple):
-    """In degrees."""
+class Point(NamedTuple):
+    """A position on Earth, in degrees."""
 
     longitude: float
     latitude: float
 
 
 class Shape(Protocol):
-    """What a search covers around its centre, in metres."""
+    """The area that a search covers around its centre. Lengths are in metres."""
 
     @property
     def reach(self) -> tuple[float, float, float]:
-        """How far it goes to the east, to the north, and at all."""
+        """The extent of the shape from its centre: to the east, to the north, and in any direction."""
 
-    def distance(self, center: Place, place: Place) -> float | None:
-        """None if `place` is outside."""
+    def distance(self, center: Point, point: Point) -> float | None:
+        """Returns the distance from `center` to `point`, or None if the point is outside the shape."""
 
 
 class Circle(NamedTuple):
@@ -53,8 +54,8 @@ class Circle(NamedTuple):
     def reach(self) -> tuple[float, float, float]:
         return self.radius, self.radius, self.radius
 
-    def distance(self, center: Place, place: Place) -> float | None:
-        found = distance(center, place)
+    def distance(self, center: Point, point: Point) -> float | None:
+        found = distance(center, point)
         return found if found <= self.radius else None
 
 
@@ -66,54 +67,54 @@ class Box(NamedTuple):
     def reach(self) -> tuple[float, float, float]:
         return self.width / 2, self.height / 2, hypot(self.width / 2, self.height / 2)
 
-    def distance(self, center: Place, place: Place) -> float | None:
-        if _north(center, place) > self.height / 2:
+    def distance(self, center: Point, point: Point) -> float | None:
+        if _north(center, point) > self.height / 2:
             return None
-        if distance(place, Place(center.longitude, place.latitude)) > self.width / 2:
+        if distance(point, Point(center.longitude, point.latitude)) > self.width / 2:
             return None
-        return distance(center, place)
+        return distance(center, point)
 
 
 class Polygon(NamedTuple):
-    """What is between these corners, which are three at the least. None of its sides crosses the 180th meridian."""
+    """A polygon with at least three corners. No side may cross the 180th meridian."""
 
-    corners: tuple[Place, ...]
+    corners: tuple[Point, ...]
 
     @property
-    def center(self) -> Place:
-        """The middle of the corners on the sphere."""
+    def center(self) -> Point:
+        """The centroid of the corners, projected onto the sphere."""
         x = sum(cos(each.latitude * _RADIAN) * cos(each.longitude * _RADIAN) for each in self.corners)
         y = sum(cos(each.latitude * _RADIAN) * sin(each.longitude * _RADIAN) for each in self.corners)
         z = sum(sin(each.latitude * _RADIAN) for each in self.corners)
-        return Place(atan2(y, x) / _RADIAN, atan2(z, hypot(x, y)) / _RADIAN)
+        return Point(atan2(y, x) / _RADIAN, atan2(z, hypot(x, y)) / _RADIAN)
 
     @property
     def reach(self) -> tuple[float, float, float]:
         center = self.center
-        east = max(_north(Place(0, center.longitude), Place(0, each.longitude)) for each in self.corners)
+        east = max(_north(Point(0, center.longitude), Point(0, each.longitude)) for each in self.corners)
         north = max(_north(center, each) for each in self.corners)
         return east, north, hypot(east, north)
 
-    def distance(self, center: Place, place: Place) -> float | None:
-        return distance(center, place) if self._has(place) else None
+    def distance(self, center: Point, point: Point) -> float | None:
+        return distance(center, point) if self._contains(point) else None
 
-    def _has(self, place: Place) -> bool:
-        """Whether a line from it to the east crosses an odd number of sides."""
+    def _contains(self, point: Point) -> bool:
+        """Whether the polygon contains `point`: a ray to the east crosses an odd number of sides."""
         inside = False
         for one, other in zip(self.corners, (self.corners[-1], *self.corners), strict=False):
-            if (one.latitude > place.latitude) != (other.latitude > place.latitude):
-                up = (place.latitude - one.latitude) / (other.latitude - one.latitude)
-                if place.longitude < one.longitude + up * (other.longitude - one.longitude):
+            if (one.latitude > point.latitude) != (other.latitude > point.latitude):
+                up = (point.latitude - one.latitude) / (other.latitude - one.latitude)
+                if point.longitude < one.longitude + up * (other.longitude - one.longitude):
                     inside = not inside
         return inside
 
 
-def _north(one: Place, other: Place) -> float:
+def _north(one: Point, other: Point) -> float:
     return _EARTH_RADIUS_M * fabs(other.latitude * _RADIAN - one.latitude * _RADIAN)
 
 
-def distance(one: Place, other: Place) -> float:
-    """In metres, on a sphere, by the haversine formula."""
+def distance(one: Point, other: Point) -> float:
+    """Returns the great-circle distance in metres, by the haversine formula."""
     east = sin((other.longitude * _RADIAN - one.longitude * _RADIAN) / 2)
     if east == 0.0:
         return _north(one, other)
@@ -122,59 +123,62 @@ def distance(one: Place, other: Place) -> float:
     return 2.0 * _EARTH_RADIUS_M * asin(sqrt(north * north + cos(latitude) * cos(other_latitude) * east * east))
 
 
-# --- numbers ---
+# --- encoding ---
 
 
-def _interleaved(column: int, row: int) -> int:
+def _interleave(column: int, row: int) -> int:
     both = row | column << 64
     for shift, mask in _SPREAD:
         both = (both | both << shift) & mask
     return (both | both >> 63) & _WORD
 
 
-def _taken_apart(number: int) -> tuple[int, int]:
-    """The column and row that `_interleaved` was given."""
+def _deinterleave(number: int) -> tuple[int, int]:
+    """Splits a geohash into its column and row. This is the inverse of `_interleave`."""
     both = (number | number >> 1 << 64) & _SPREAD[-1][1]
     for shift, mask in _GATHER:
         both = (both | both >> shift) & mask
     return both >> 64, both & _WORD
 
 
-def _cell(place: Place, levels: int, latitude_max: float = LATITUDE_MAX) -> tuple[int, int]:
-    """The column, from the west, and the row, from the south, among 2**levels of each."""
-    east = (place.longitude + LONGITUDE_MAX) / (2 * LONGITUDE_MAX)
-    north = (place.latitude + latitude_max) / (2 * latitude_max)
+def _cell(point: Point, levels: int, latitude_max: float = LATITUDE_MAX) -> tuple[int, int]:
+    """Returns the column (from the west) and row (from the south) of `point` in a grid of 2**levels by 2**levels."""
+    east = (point.longitude + LONGITUDE_MAX) / (2 * LONGITUDE_MAX)
+    north = (point.latitude + latitude_max) / (2 * latitude_max)
     return int(east * (1 << levels)), int(north * (1 << levels))
 
 
 def _border(number: int, levels: int, end: float) -> float:
-    """Where a column or row begins."""
+    """Returns the coordinate at which a column or row begins, on an axis from `-end` to `end`."""
     return -end + number / (1 << levels) * (2 * end)
 
 
-def score_of(place: Place) -> int:
-    return _interleaved(*_cell(place, _LEVELS))
+def score_of(point: Point) -> int:
+    return _interleave(*_cell(point, _LEVELS))
 
 
-def place_of(score: float) -> Place:
-    """The middle of the cell. Any score gives some place."""
-    column, row = _taken_apart(0 if isinf(score) else int(score) & _WORD)
+def point_of(score: float) -> Point:
+    """Returns the centre of the cell that `score` encodes. Every score decodes to some point."""
+    column, row = _deinterleave(0 if isinf(score) else int(score) & _WORD)
     longitude = (_border(column, _LEVELS, LONGITUDE_MAX) + _border(column + 1, _LEVELS, LONGITUDE_MAX)) / 2
     latitude = (_border(row, _LEVELS, LATITUDE_MAX) + _border(row + 1, _LEVELS, LATITUDE_MAX)) / 2
-    return Place(min(longitude, LONGITUDE_MAX), min(latitude, LATITUDE_MAX))
+    return Point(min(longitude, LONGITUDE_MAX), min(latitude, LATITUDE_MAX))
 
 
 def text_of(score: float) -> str:
-    """As geohash.org writes it, with latitudes up to 90 degrees. The last of the 11 signs is always 0."""
-    number = _interleaved(*_cell(place_of(score), _LEVELS, 90.0))
+    """Returns the standard geohash string, for latitudes up to 90 degrees.
+
+    The last of its 11 characters is always 0.
+    """
+    number = _interleave(*_cell(point_of(score), _LEVELS, 90.0))
     return "".join(_ALPHABET[number >> shift & 31] for shift in range(47, 0, -5)) + "0"
 
 
 # --- searches ---
 
 
-def _levels(center: Place, reach: float) -> int:
-    """How small cells may be of which nine cover a search, or nearly."""
+def _levels(center: Point, reach: float) -> int:
+    """Estimates the finest grid level at which nine cells cover a search of radius `reach`."""
     levels = -1
     while levels < _LEVELS + 2 and reach < _HALF_EQUATOR_M:
         reach *= 2
@@ -183,9 +187,8 @@ def _levels(center: Place, reach: float) -> int:
     return min(max(levels - (latitude > 66) - (latitude > 80), 1), _LEVELS)
 
 
-def ranges(center: Place, shape: Shape) -> list[tuple[int, int]]:
-    """Scores, from the first to before the second, among which are all places of `shape`: those of nine cells at most,
-    the one with `center` first."""
+def ranges(center: Point, shape: Shape) -> list[tuple[int, int]]:
+    """Returns the half-open score ranges of up to nine cells that cover `shape`, starting with the centre cell."""
     reach_east, reach_north, reach = shape.reach
     height = reach_north / _EARTH_RADIUS_M / _RADIAN
     farthest = abs(center.latitude) + height
@@ -193,31 +196,33 @@ def ranges(center: Place, shape: Shape) -> list[tuple[int, int]]:
     levels = _levels(center, reach)
     column, row = _cell(center, levels)
     if levels > 1 and not (
-        _nearest_hold(column, levels, LONGITUDE_MAX, center.longitude, width)
-        and _nearest_hold(row, levels, LATITUDE_MAX, center.latitude, height)
+        _neighbours_cover(column, levels, LONGITUDE_MAX, center.longitude, width)
+        and _neighbours_cover(row, levels, LATITUDE_MAX, center.latitude, height)
     ):
         levels -= 1
         column, row = _cell(center, levels)
-    east, west = _needed(column, levels, LONGITUDE_MAX, center.longitude, width)
-    north, south = _needed(row, levels, LATITUDE_MAX, center.latitude, height)
+    east, west = _needed_neighbours(column, levels, LONGITUDE_MAX, center.longitude, width)
+    north, south = _needed_neighbours(row, levels, LATITUDE_MAX, center.latitude, height)
     cells = (
         (column, row), (column, north), (column, south), (east, row), (west, row), (east, north), (west, north),
         (east, south), (west, south),
     )  # fmt: skip
-    found = dict.fromkeys(_interleaved(x, y) for x, y in cells if x is not None and y is not None)
+    found = dict.fromkeys(_interleave(x, y) for x, y in cells if x is not None and y is not None)
     shift = 2 * (_LEVELS - levels)
     return [(number << shift, number + 1 << shift) for number in found]
 
 
-def _nearest_hold(number: int, levels: int, end: float, middle: float, reach: float) -> bool:
-    """Whether a column or row and its neighbours have all that is no farther from `middle` than `reach`."""
+def _neighbours_cover(number: int, levels: int, end: float, middle: float, reach: float) -> bool:
+    """Whether a column or row and its two neighbours cover everything within `reach` of `middle`."""
     size = 1 << levels
     first, last = (number - 1) % size, (number + 1) % size
     return _border(first, levels, end) <= middle - reach and _border(last + 1, levels, end) >= middle + reach
 
 
-def _needed(number: int, levels: int, end: float, middle: float, reach: float) -> tuple[int | None, int | None]:
-    """The next and the last column or row, if something there is no farther from `middle` than `reach`."""
+def _needed_neighbours(
+    number: int, levels: int, end: float, middle: float, reach: float
+) -> tuple[int | None, int | None]:
+    """Returns the next and the previous column or row, each only if it is within `reach` of `middle`."""
     size = 1 << levels
     following, previous = (number + 1) % size, (number - 1) % size
     if levels == 1:

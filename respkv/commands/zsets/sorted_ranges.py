@@ -1,6 +1,6 @@
-"""The sorted set commands about ranges: by index, by score, or by name where all scores are equal.
+"""The sorted set range commands: by index, by score, or lexicographic if all scores are equal.
 
-Whatever a range is given by, it becomes places in the order: from one on to before another.
+Every kind of range is converted to a half-open range of ranks.
 """
 
 from __future__ import annotations
@@ -20,40 +20,43 @@ from respkv.keyspace.db import Db
 from respkv.reply import Pairs, Reply
 from respkv.reply_limit import Meter
 
-Cut = tuple[float | None, bytes] | None
-"""The least score and name that are behind it. Without a score names alone count. None: the end of the order."""
+Bound = tuple[float | None, bytes] | None
+"""A range boundary, given as the smallest (score, name) after it.
+
+If the score is None, only names are compared. None is the end of the set.
+"""
 
 _COMPLEXITY: Final = "O(log(N)+M) for M members"
 
 
 class _ByIndex(NamedTuple):
-    """From `start` to `stop`, both included; negative ones count from the end."""
+    """A range from `start` to `stop`, inclusive. Negative indexes count from the end."""
 
     start: int
     stop: int
 
-    def places(self, value: SortedSetValue) -> tuple[int, int]:
+    def ranks(self, value: SortedSetValue) -> tuple[int, int]:
         length, start, stop = len(value), self.start, self.stop
         return max(0, start + length if start < 0 else start), min(length, (stop + length if stop < 0 else stop) + 1)
 
 
 class _ByOrder(NamedTuple):
-    start: Cut
-    end: Cut
+    start: Bound
+    end: Bound
 
-    def places(self, value: SortedSetValue) -> tuple[int, int]:
-        return _place(value, self.start), _place(value, self.end)
+    def ranks(self, value: SortedSetValue) -> tuple[int, int]:
+        return _rank(value, self.start), _rank(value, self.end)
 
 
-def _place(value: SortedSetValue, cut: Cut) -> int:
-    if cut is None:
+def _rank(value: SortedSetValue, bound: Bound) -> int:
+    if bound is None:
         return len(value)
-    score, name = cut
-    return _place_of_name(value, name) if score is None else value.position((score, name))
+    score, name = bound
+    return _rank_of_name(value, name) if score is None else value.position((score, name))
 
 
-def _place_of_name(value: SortedSetValue, name: bytes) -> int:
-    """Where scores are not equal, names are taken to be in order all the same, as Redis does."""
+def _rank_of_name(value: SortedSetValue, name: bytes) -> int:
+    """Returns the rank at which `name` would be. As in Redis, names are assumed to be sorted even if scores differ."""
     last = len(value) - 1
     [(_, score)], [(_, highest)] = value.slice(0, 1), value.slice(last, last + 1)
     if score == highest:
@@ -61,48 +64,48 @@ def _place_of_name(value: SortedSetValue, name: bytes) -> int:
     return bisect_left(range(last + 1), name, key=lambda at: value.slice(at, at + 1)[0][0])
 
 
-def _score_cut(text: bytes, *, behind: bool) -> Cut:
-    """The bound of a range by score, and of what is `behind` it. Raises RespError."""
+def _score_bound(text: bytes, *, after: bool) -> Bound:
+    """Parses a score bound. With `after`, an inclusive bound is placed after the score. Raises RespError."""
     text = text.partition(b"\0")[0]
     if text[:1] == b"(":
-        text, behind = text[1:], not behind
+        text, after = text[1:], not after
     score = strtod(text) if text else 0.0
     if score is None or isnan(score):
         raise errors.generic("min or max is not a float")
-    if not behind:
+    if not after:
         return score, b""
     return None if score == inf else (nextafter(score, inf), b"")
 
 
-def _name_cut(text: bytes, *, behind: bool) -> Cut:
-    """The same of a range by name."""
+def _name_bound(text: bytes, *, after: bool) -> Bound:
+    """Parses a lexicographic bound. With `after`, an inclusive bound is placed after the name. Raises RespError."""
     if text in (b"-", b"+"):
         return None if text == b"+" else (None, b"")
     if text[:1] not in (b"(", b"["):
         raise errors.generic("min or max not valid string range item")
     if text[:1] == b"(":
-        behind = not behind
-    return None, text[1:] + b"\0" if behind else text[1:]
+        after = not after
+    return None, text[1:] + b"\0" if after else text[1:]
 
 
 def _range(by: bytes, low: bytes, high: bytes) -> _ByIndex | _ByOrder:
-    """Raises RespError."""
+    """Parses the bounds of a range. `by` is BYSCORE, BYLEX, or empty for indexes. Raises RespError."""
     if not by:
         return _ByIndex(integer(low), integer(high))
-    cut = _score_cut if by == b"BYSCORE" else _name_cut
-    return _ByOrder(cut(low, behind=False), cut(high, behind=True))
+    bound = _score_bound if by == b"BYSCORE" else _name_bound
+    return _ByOrder(bound(low, after=False), bound(high, after=True))
 
 
 # --- reading ---
 
 
 class _Options:
-    """What stands behind the bounds of ZRANGE; `by` is empty for indexes, `count` negative for all."""
+    """The options of ZRANGE. `by` is empty for a range by index, and `count` is negative if there is no limit."""
 
     __slots__ = ("by", "count", "offset", "reverse", "with_scores")
 
     def __init__(self, words: Sequence[bytes], by: bytes | None, reverse: bool | None, *, stores: bool) -> None:
-        """`by` and `reverse` are None where options tell them. Raises RespError."""
+        """Parses the options. `by` and `reverse` are None unless the command implies them. Raises RespError."""
         self.with_scores = False
         self.offset, self.count = 0, -1
         at = 0
@@ -129,14 +132,14 @@ class _Options:
 
 
 def _select(db: Db, key: bytes, low: bytes, high: bytes, options: _Options) -> tuple[SortedSetValue | None, int, int]:
-    """The sorted set, None if it has nothing there, and the places in it that ZRANGE asks for. Raises RespError."""
+    """Returns the sorted set and the ranks that ZRANGE selects; None if the range is empty. Raises RespError."""
     if options.reverse and options.by:
         low, high = high, low
-    asked = _range(options.by, low, high)
+    bounds = _range(options.by, low, high)
     value = db.collection(SortedSetValue, key)
     if value is None:
         return None, 0, 0
-    start, end = asked.places(value)
+    start, end = bounds.ranks(value)
     if options.reverse and not options.by:
         start, end = len(value) - end, len(value) - start
     if options.by:
@@ -145,7 +148,7 @@ def _select(db: Db, key: bytes, low: bytes, high: bytes, options: _Options) -> t
 
 
 def _limited(start: int, end: int, options: _Options) -> tuple[int, int]:
-    """What LIMIT leaves of a range."""
+    """Applies LIMIT to a range of ranks."""
     if options.offset < 0:
         return 0, 0
     if options.reverse:
@@ -176,10 +179,10 @@ _LIMIT: Final = "[LIMIT (offset_count: offset:integer count:integer)]"
     access="RO access",
     group="sorted-set",
     since="1.2.0",
-    summary="Read a range of members",
+    summary="Read a range of a sorted set by rank, score or name",
     complexity=_COMPLEXITY,
     syntax=f"key start stop {_SORT_BY}@6.2.0 [REV@6.2.0] {_LIMIT}@6.2.0 [WITHSCORES]",
-    history=("6.2.0 Takes `REV`, `BYSCORE`, `BYLEX` and `LIMIT`",),
+    history=("6.2.0 Accepts `REV`, `BYSCORE`, `BYLEX` and `LIMIT`",),
 )
 def zrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _zrange(db, args, None, None)
@@ -193,7 +196,7 @@ def zrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="sorted-set",
     since="1.2.0",
-    summary="Read a range of members, the highest scores first",
+    summary="Read a range of members by rank, highest score first",
     complexity=_COMPLEXITY,
     syntax="key start:integer stop:integer [WITHSCORES]",
     deprecated="6.2.0 `ZRANGE` with `REV`",
@@ -210,10 +213,10 @@ def zrevrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="sorted-set",
     since="1.0.5",
-    summary="Read the members with certain scores",
+    summary="Read the members in a score range",
     complexity=_COMPLEXITY,
     syntax=f"key min:double max:double [WITHSCORES@2.0.0] {_LIMIT}",
-    history=("2.0.0 Takes `WITHSCORES`",),
+    history=("2.0.0 Accepts `WITHSCORES`",),
     deprecated="6.2.0 `ZRANGE` with `BYSCORE`",
 )
 def zrangebyscore(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -228,7 +231,7 @@ def zrangebyscore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="sorted-set",
     since="2.2.0",
-    summary="Read the members with certain scores, the highest first",
+    summary="Read the members in a score range, highest first",
     complexity=_COMPLEXITY,
     syntax=f"key max:double min:double [WITHSCORES] {_LIMIT}",
     history=("2.1.6 `min` and `max` can be exclusive",),
@@ -246,7 +249,7 @@ def zrevrangebyscore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="sorted-set",
     since="2.8.9",
-    summary="Read a range of members by name, where all have one score",
+    summary="Read the members in a lexicographic range, if all scores are equal",
     complexity=_COMPLEXITY,
     syntax=f"key min max {_LIMIT}",
     deprecated="6.2.0 `ZRANGE` with `BYLEX`",
@@ -263,7 +266,7 @@ def zrangebylex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="sorted-set",
     since="2.8.9",
-    summary="Read a range of members by name, the last first, where all have one score",
+    summary="Read the members in a lexicographic range in reverse, if all scores are equal",
     complexity=_COMPLEXITY,
     syntax=f"key max min {_LIMIT}",
     deprecated="6.2.0 `ZRANGE` with `REV` and `BYLEX`",
@@ -293,13 +296,13 @@ def zrangestore(db: Db, args: list[bytes], ctx: Context) -> Reply:
 # --- counting and removing ---
 
 
-def _places(db: Db, args: list[bytes], by: bytes) -> tuple[SortedSetValue | None, int, int]:
-    """The sorted set, and the places from one on to before another. Raises RespError."""
-    asked = _range(by, args[2], args[3])
+def _ranks(db: Db, args: list[bytes], by: bytes) -> tuple[SortedSetValue | None, int, int]:
+    """Returns the sorted set and the half-open range of ranks that `args` selects. Raises RespError."""
+    bounds = _range(by, args[2], args[3])
     value = db.collection(SortedSetValue, args[1])
     if value is None:
         return None, 0, 0
-    start, end = asked.places(value)
+    start, end = bounds.ranks(value)
     return value, start, max(start, end)
 
 
@@ -311,12 +314,12 @@ def _places(db: Db, args: list[bytes], by: bytes) -> tuple[SortedSetValue | None
     access="RO access",
     group="sorted-set",
     since="2.0.0",
-    summary="Count the members with certain scores",
+    summary="Count the members in a score range",
     complexity="O(log(N))",
     syntax="key min:double max:double",
 )
 def zcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    _, start, end = _places(db, args, b"BYSCORE")
+    _, start, end = _ranks(db, args, b"BYSCORE")
     return end - start
 
 
@@ -328,17 +331,17 @@ def zcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="sorted-set",
     since="2.8.9",
-    summary="Count the members in a range of names, where all have one score",
+    summary="Count the members in a lexicographic range, if all scores are equal",
     complexity="O(log(N))",
     syntax="key min max",
 )
 def zlexcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    _, start, end = _places(db, args, b"BYLEX")
+    _, start, end = _ranks(db, args, b"BYLEX")
     return end - start
 
 
 def _remove(db: Db, args: list[bytes], by: bytes, event: bytes) -> int:
-    value, start, end = _places(db, args, by)
+    value, start, end = _ranks(db, args, by)
     if value is None or start == end:
         return 0
     if end - start == len(value):
@@ -357,7 +360,7 @@ def _remove(db: Db, args: list[bytes], by: bytes, event: bytes) -> int:
     access="RW delete",
     group="sorted-set",
     since="2.0.0",
-    summary="Remove a range of members",
+    summary="Remove the members in a range of ranks",
     complexity=_COMPLEXITY,
     syntax="key start:integer stop:integer",
 )
@@ -373,7 +376,7 @@ def zremrangebyrank(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW delete",
     group="sorted-set",
     since="1.2.0",
-    summary="Remove the members with certain scores",
+    summary="Remove the members in a score range",
     complexity=_COMPLEXITY,
     syntax="key min:double max:double",
 )
@@ -389,7 +392,7 @@ def zremrangebyscore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW delete",
     group="sorted-set",
     since="2.8.9",
-    summary="Remove a range of members by name, where all have one score",
+    summary="Remove the members in a lexicographic range, if all scores are equal",
     complexity=_COMPLEXITY,
     syntax="key min max",
 )

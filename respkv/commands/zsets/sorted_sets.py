@@ -1,7 +1,6 @@
-"""The sorted set commands about members: their scores and ranks, the lowest and highest ones, and any.
+"""The sorted set commands for individual members: scores, ranks, pops, random picks and scans.
 
-Those about ranges are in `sorted_ranges`, those about several sorted sets in `sorted_unions`. `pop` does what all that
-take members away by their score have in common, for others to call.
+Range commands are in `sorted_ranges`, and set operations in `sorted_unions`. The blocking commands also use `pop`.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ _OPTIONS: Final = frozenset((b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
 
 
 def _split(args: Sequence[bytes]) -> tuple[set[bytes], Sequence[bytes]]:
-    """The options of ZADD, and the scores and members behind them. Raises RespError."""
+    """Splits ZADD's arguments into its options and the score-member pairs. Raises RespError."""
     at, options = 2, set()
     while at < len(args) and (word := args[at].upper()) in _OPTIONS:
         options.add(word)
@@ -43,7 +42,7 @@ def _split(args: Sequence[bytes]) -> tuple[set[bytes], Sequence[bytes]]:
 
 
 def _check(options: set[bytes], count: int) -> None:
-    """Whether the options go together, and with so many words behind them. Raises RespError."""
+    """Raises RespError if ZADD's options conflict with each other, or with the `count` arguments that follow."""
     if {b"NX", b"XX"} <= options:
         raise errors.generic("XX and NX options at the same time are not compatible")
     if len(options & {b"NX", b"GT", b"LT"}) > 1:
@@ -53,7 +52,7 @@ def _check(options: set[bytes], count: int) -> None:
 
 
 def _allow(options: set[bytes], before: float | None, score: float) -> bool:
-    """Whether a member that has the score `before`, or is new, may have another."""
+    """Whether ZADD's options allow setting `score` for a member whose current score is `before` (None if new)."""
     if before is None:
         return b"XX" not in options
     if b"NX" in options or (b"GT" in options and score <= before):
@@ -62,7 +61,7 @@ def _allow(options: set[bytes], before: float | None, score: float) -> bool:
 
 
 def _add(db: Db, key: bytes, options: set[bytes], words: Sequence[bytes]) -> int:
-    """Gives members the scores that `words` tell. Returns how many are new, or with CH how many have changed."""
+    """Sets the score-member pairs in `words`. Returns the number of new members or, with CH, of changed members."""
     scores = list(map(double, words[::2]))
     value = db.changing(SortedSetValue, key)
     added = changed = 0
@@ -78,7 +77,7 @@ def _add(db: Db, key: bytes, options: set[bytes], words: Sequence[bytes]) -> int
 
 
 def _increase(db: Db, key: bytes, options: set[bytes], text: bytes, member: bytes) -> float | None:
-    """Adds to the score of a member, and returns it; None if the options do not let it."""
+    """Increments a member's score and returns the result, or None if the options prevent the change."""
     score = double(text)
     value = db.changing(SortedSetValue, key)
     before = value.get(member)
@@ -103,10 +102,14 @@ def _increase(db: Db, key: bytes, options: set[bytes], text: bytes, member: byte
     group="sorted-set",
     since="1.2.0",
     summary="Add members to a sorted set, or change their scores",
-    complexity="O(log(N)) a member",
+    complexity="O(log(N)) per member",
     syntax="key [condition: NX | XX]@3.0.2 [comparison: GT | LT]@6.2.0 [change=CH@3.0.2] [increment=INCR@3.0.2] "
     "(score_member: score:double member)...",
-    history=("2.4.0 Takes several members", "3.0.2 Takes `XX`, `NX`, `CH` and `INCR`", "6.2.0 Takes `GT` and `LT`"),
+    history=(
+        "2.4.0 Accepts several members",
+        "3.0.2 Accepts `XX`, `NX`, `CH` and `INCR`",
+        "6.2.0 Accepts `GT` and `LT`",
+    ),
 )
 def zadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     options, words = _split(args)
@@ -121,7 +124,7 @@ def zadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW access update",
     group="sorted-set",
     since="1.2.0",
-    summary="Add to the score of a member",
+    summary="Increment a member's score",
     complexity="O(log(N))",
     syntax="key increment:integer member",
 )
@@ -137,10 +140,10 @@ def zincrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW delete",
     group="sorted-set",
     since="1.2.0",
-    summary="Remove members",
+    summary="Remove members from a sorted set",
     complexity="O(M*log(N)) for M members",
     syntax="key member...",
-    history=("2.4.0 Takes several members",),
+    history=("2.4.0 Accepts several members",),
 )
 def zrem(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(SortedSetValue, args[1])
@@ -194,7 +197,7 @@ def zmscore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO",
     group="sorted-set",
     since="1.2.0",
-    summary="Count the members",
+    summary="Count the members of a sorted set",
     syntax="key",
 )
 def zcard(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -229,10 +232,10 @@ def _rank(db: Db, args: list[bytes], name: str, *, from_highest: bool) -> Reply:
     access="RO access",
     group="sorted-set",
     since="2.0.0",
-    summary="Tell how many members come before one",
+    summary="Return the rank of a member, counting from the lowest score",
     complexity="O(log(N))",
     syntax="key member [WITHSCORE@7.2.0]",
-    history=("7.2.0 Takes `WITHSCORE`",),
+    history=("7.2.0 Accepts `WITHSCORE`",),
 )
 def zrank(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _rank(db, args, "zrank", from_highest=False)
@@ -246,20 +249,20 @@ def zrank(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="sorted-set",
     since="2.0.0",
-    summary="Tell how many members come behind one",
+    summary="Return the rank of a member, counting from the highest score",
     complexity="O(log(N))",
     syntax="key member [WITHSCORE@7.2.0]",
-    history=("7.2.0 Takes `WITHSCORE`",),
+    history=("7.2.0 Accepts `WITHSCORE`",),
 )
 def zrevrank(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _rank(db, args, "zrevrank", from_highest=True)
 
 
-# --- the lowest and the highest score ---
+# --- pops ---
 
 
 def pop(db: Db, key: bytes, count: int, *, highest: bool) -> list[tuple[bytes, float]]:
-    """Takes up to `count` members, the lowest first, or from the highest on; none if the key is absent.
+    """Pops up to `count` members, starting with the lowest or `highest` score. A missing key yields an empty list.
 
     Raises RespError (WRONGTYPE).
     """
@@ -292,7 +295,7 @@ def _pop(db: Db, args: list[bytes], *, highest: bool) -> Reply:
     access="RW access delete",
     group="sorted-set",
     since="5.0.0",
-    summary="Take the members with the lowest scores",
+    summary="Pop the members with the lowest scores",
     complexity="O(log(N)*M) for M members",
     syntax="key [count:integer]",
 )
@@ -308,7 +311,7 @@ def zpopmin(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RW access delete",
     group="sorted-set",
     since="5.0.0",
-    summary="Take the members with the highest scores",
+    summary="Pop the members with the highest scores",
     complexity="O(log(N)*M) for M members",
     syntax="key [count:integer]",
 )
@@ -317,7 +320,7 @@ def zpopmax(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 def pop_first(db: Db, args: Sequence[bytes]) -> Reply:
-    """ZMPOP from the number of its keys on: takes from the first sorted set that there is."""
+    """Implements ZMPOP, which pops from the first non-empty sorted set. `args` starts at `numkeys`."""
     keys_count = at_least(1, args[0], "numkeys should be greater than 0")
     if keys_count + 1 >= len(args):
         raise errors.syntax()
@@ -345,7 +348,7 @@ def pop_first(db: Db, args: Sequence[bytes]) -> Reply:
     key_specs=(counted_keys(1, "RW access delete"),),
     group="sorted-set",
     since="7.0.0",
-    summary="Take members from the first sorted set that there is",
+    summary="Pop members from the first non-empty sorted set",
     complexity="O(K) + O(M*log(N)) for K keys and M members",
     syntax="numkeys:integer key... (where: MIN | MAX) [COUNT count:integer]",
 )
@@ -353,7 +356,7 @@ def zmpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return pop_first(db, args[1:])
 
 
-# --- some members at a time ---
+# --- random picks and scans ---
 
 
 @command(
@@ -364,7 +367,7 @@ def zmpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="sorted-set",
     since="6.2.0",
-    summary="Pick members at random",
+    summary="Pick members of a sorted set at random",
     complexity="O(N) for N members",
     tips="nondeterministic_output",
     syntax="key [options: count:integer [WITHSCORES]]",
@@ -381,8 +384,8 @@ def zrandmember(db: Db, args: list[bytes], ctx: Context) -> Reply:
     access="RO access",
     group="sorted-set",
     since="2.8.0",
-    summary="Walk through a sorted set, some members at a time",
-    complexity="O(1) for a call, O(N) to walk through N members",
+    summary="Scan the members of a sorted set with a cursor",
+    complexity="O(1) per call, O(N) to scan all N members",
     tips="nondeterministic_output",
     syntax="key cursor:integer [MATCH pattern] [COUNT count:integer] [NOSCORES@8.1.0]",
 )

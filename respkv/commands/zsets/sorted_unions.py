@@ -1,4 +1,4 @@
-"""ZUNION, ZINTER, ZDIFF and their like: several sorted sets, or sets, whose members have the score 1."""
+"""Union, intersection and difference of sorted sets. Plain sets are accepted too; their members have the score 1."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Aggregate = Callable[[float, float], float]
 Scores = dict[bytes, float]
 
 _SOURCES_UNCHECKED: Final = 16
-"""With more sources than this, the lookups for one member are worth a check for suspension."""
+"""With more sources than this, the lookups for one member are slow enough to check for suspension after each."""
 
 
 def _number(value: float) -> float:
@@ -36,9 +36,12 @@ def _sum(one: float, other: float) -> float:
 _AGGREGATES: Final[dict[bytes, Aggregate]] = {b"SUM": _sum, b"MIN": min, b"MAX": max, b"COUNT": _sum}
 
 
-class _Asked(NamedTuple):
-    """`sources` with their `weights`, in the order of the keys; None for those that are absent. `counts`: the weights
-    alone are added, whatever the scores."""
+class _Operands(NamedTuple):
+    """The parsed arguments of a set operation.
+
+    `sources` and `weights` are in key order, with None for a missing key. With `counts` (AGGREGATE COUNT), scores are
+    ignored and only the weights are summed.
+    """
 
     sources: list[Source | None]
     weights: list[float]
@@ -46,13 +49,13 @@ class _Asked(NamedTuple):
     counts: bool
     with_scores: bool
 
-    def weighed(self, score: float, weight: float) -> float:
-        """Not a number for infinity times zero: ZINTER adds that as it is, where it is not the first."""
+    def weighted(self, score: float, weight: float) -> float:
+        """Returns the weighted score. Infinity times zero is NaN, which ZINTER zeroes only for the first source."""
         return weight if self.counts else score * weight
 
 
 def _sources(db: Db, args: Sequence[bytes], at: int, name: str) -> tuple[list[Source | None], Sequence[bytes]]:
-    """What the keys hold, of which the number stands at `at`, and the words behind them. Raises RespError."""
+    """Returns the sources, whose count is at index `at`, and the arguments after their keys. Raises RespError."""
     count = integer(args[at])
     if count < 1:
         raise errors.generic(f"at least 1 input key is needed for '{name}' command")
@@ -71,25 +74,25 @@ def _source(db: Db, key: bytes) -> Source | None:
     return None
 
 
-def _asked(db: Db, args: Sequence[bytes], at: int, name: str) -> _Asked:
-    """The sources, and the options of ZUNION, or of those that have fewer. Raises RespError."""
+def _operands(db: Db, args: Sequence[bytes], at: int, name: str) -> _Operands:
+    """Parses the sources and the options that the command `name` accepts. Raises RespError."""
     sources, words = _sources(db, args, at, name)
     weights, aggregate, with_scores = [1.0] * len(sources), b"SUM", False
-    weighs, stores = not name.startswith("zdiff"), at == 2
-    following = iter(words)
-    for word in following:
+    has_weights, stores = not name.startswith("zdiff"), at == 2
+    remaining = iter(words)
+    for word in remaining:
         option = word.upper()
-        if option == b"WEIGHTS" and weighs:
-            weights = _weights(list(islice(following, len(sources))), len(sources))
-        elif option == b"AGGREGATE" and weighs:
-            aggregate = next(following, b"").upper()
+        if option == b"WEIGHTS" and has_weights:
+            weights = _weights(list(islice(remaining, len(sources))), len(sources))
+        elif option == b"AGGREGATE" and has_weights:
+            aggregate = next(remaining, b"").upper()
             if aggregate not in _AGGREGATES:
                 raise errors.syntax()
         elif option == b"WITHSCORES" and not stores:
             with_scores = True
         else:
             raise errors.syntax()
-    return _Asked(sources, weights, _AGGREGATES[aggregate], aggregate == b"COUNT", with_scores)
+    return _Operands(sources, weights, _AGGREGATES[aggregate], aggregate == b"COUNT", with_scores)
 
 
 def _weights(words: list[bytes], count: int) -> list[float]:
@@ -101,44 +104,44 @@ def _weights(words: list[bytes], count: int) -> list[float]:
         raise errors.generic("weight value is not a float") from None
 
 
-def _present(asked: _Asked) -> list[tuple[Source, float]]:
-    """The sources that there are, with their weights; the smallest first, as sums depend on the order."""
-    pairs = zip(asked.sources, asked.weights, strict=True)
+def _present(operands: _Operands) -> list[tuple[Source, float]]:
+    """Returns the existing sources with their weights, smallest first: floating-point sums depend on the order."""
+    pairs = zip(operands.sources, operands.weights, strict=True)
     return sorted(((source, weight) for source, weight in pairs if source is not None), key=lambda pair: len(pair[0]))
 
 
-def _union(db: Db, asked: _Asked) -> Scores:
+def _union(db: Db, operands: _Operands) -> Scores:
     found: Scores = {}
-    for source, weight in _present(asked):
+    for source, weight in _present(operands):
         db.suspender.check()
         for member, score in source.items():
-            own = _number(asked.weighed(score, weight))
-            found[member] = asked.aggregate(found[member], own) if member in found else own
+            own = _number(operands.weighted(score, weight))
+            found[member] = operands.aggregate(found[member], own) if member in found else own
     return found
 
 
-def _intersection(db: Db, asked: _Asked) -> Scores:
-    present, found = _present(asked), Scores()
-    if len(present) < len(asked.sources):
+def _intersection(db: Db, operands: _Operands) -> Scores:
+    present, found = _present(operands), Scores()
+    if len(present) < len(operands.sources):
         return found
     (first, first_weight), *others = present
     for member, first_score in first.items():
-        total = _number(asked.weighed(first_score, first_weight))
+        total = _number(operands.weighted(first_score, first_weight))
         if len(others) > _SOURCES_UNCHECKED:
             db.suspender.check()
         for source, weight in others:
             score = source.get(member)
             if score is None:
                 break
-            total = asked.aggregate(total, asked.weighed(score, weight))
+            total = operands.aggregate(total, operands.weighted(score, weight))
         else:
             found[member] = total
     return found
 
 
-def _difference(db: Db, asked: _Asked) -> Scores:
-    """The members of the first source that no other one has."""
-    first, *others = asked.sources
+def _difference(db: Db, operands: _Operands) -> Scores:
+    """Returns the members of the first source that are in none of the others."""
+    first, *others = operands.sources
     found = Scores(() if first is None else first.items())
     if isinstance(first, SetValue):
         found = dict.fromkeys(found, 1.0)
@@ -150,19 +153,19 @@ def _difference(db: Db, asked: _Asked) -> Scores:
     return found
 
 
-def _reply(asked: _Asked, found: Scores) -> Reply:
+def _reply(operands: _Operands, found: Scores) -> Reply:
     ordered = sorted(found.items(), key=lambda item: (item[1], item[0]))
-    return Pairs(ordered) if asked.with_scores else [member for member, _ in ordered]
+    return Pairs(ordered) if operands.with_scores else [member for member, _ in ordered]
 
 
 _KEYS: Final = (counted_keys(1, "RO access"),)
 _STORED_KEYS: Final = (KeySpec(1, 0, 1, ("OW", "update")), counted_keys(2, "RO access"))
-_WEIGHED: Final = "[WEIGHTS weight:integer...] [AGGREGATE (aggregate: SUM | MIN | MAX | COUNT@8.8.0)]"
-_SYNTAX: Final = f"numkeys:integer key... {_WEIGHED} [WITHSCORES]"
-_STORE_SYNTAX: Final = f"destination:key numkeys:integer key#1... {_WEIGHED}"
-_UNION: Final = "O(N)+O(M*log(M)) for N members in all, M of them in the result"
+_WEIGHTS_SYNTAX: Final = "[WEIGHTS weight:integer...] [AGGREGATE (aggregate: SUM | MIN | MAX | COUNT@8.8.0)]"
+_SYNTAX: Final = f"numkeys:integer key... {_WEIGHTS_SYNTAX} [WITHSCORES]"
+_STORE_SYNTAX: Final = f"destination:key numkeys:integer key#1... {_WEIGHTS_SYNTAX}"
+_UNION: Final = "O(N)+O(M*log(M)) for N members in total, M of them in the result"
 _INTERSECTION: Final = "O(N*K)+O(M*log(M)) for K sets of which the smallest has N members, and M in the result"
-_DIFFERENCE: Final = "O(L + (N-K)log(N)) for L members in all, N of them in the first set and K in the result"
+_DIFFERENCE: Final = "O(L + (N-K)log(N)) for L members in total, N of them in the first set and K in the result"
 
 
 @command(
@@ -172,13 +175,13 @@ _DIFFERENCE: Final = "O(L + (N-K)log(N)) for L members in all, N of them in the 
     key_specs=_KEYS,
     group="sorted-set",
     since="6.2.0",
-    summary="Read the members of several sorted sets",
+    summary="Read the union of sorted sets",
     complexity=_UNION,
     syntax=_SYNTAX,
 )
 def zunion(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    asked = _asked(db, args, 1, "zunion")
-    return _reply(asked, _union(db, asked))
+    operands = _operands(db, args, 1, "zunion")
+    return _reply(operands, _union(db, operands))
 
 
 @command(
@@ -189,12 +192,12 @@ def zunion(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key_specs=_STORED_KEYS,
     group="sorted-set",
     since="2.0.0",
-    summary="Store the members of several sorted sets as one",
+    summary="Store the union of sorted sets",
     complexity=_UNION,
     syntax=_STORE_SYNTAX,
 )
 def zunionstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return store(db, SortedSetValue, b"zunionstore", args[1], _union(db, _asked(db, args, 2, "zunionstore")))
+    return store(db, SortedSetValue, b"zunionstore", args[1], _union(db, _operands(db, args, 2, "zunionstore")))
 
 
 @command(
@@ -204,13 +207,13 @@ def zunionstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key_specs=_KEYS,
     group="sorted-set",
     since="6.2.0",
-    summary="Read what several sorted sets have in common",
+    summary="Read the intersection of sorted sets",
     complexity=_INTERSECTION,
     syntax=_SYNTAX,
 )
 def zinter(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    asked = _asked(db, args, 1, "zinter")
-    return _reply(asked, _intersection(db, asked))
+    operands = _operands(db, args, 1, "zinter")
+    return _reply(operands, _intersection(db, operands))
 
 
 @command(
@@ -221,12 +224,12 @@ def zinter(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key_specs=_STORED_KEYS,
     group="sorted-set",
     since="2.0.0",
-    summary="Store what several sorted sets have in common",
+    summary="Store the intersection of sorted sets",
     complexity=_INTERSECTION,
     syntax=_STORE_SYNTAX,
 )
 def zinterstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return store(db, SortedSetValue, b"zinterstore", args[1], _intersection(db, _asked(db, args, 2, "zinterstore")))
+    return store(db, SortedSetValue, b"zinterstore", args[1], _intersection(db, _operands(db, args, 2, "zinterstore")))
 
 
 @command(
@@ -236,7 +239,7 @@ def zinterstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key_specs=_KEYS,
     group="sorted-set",
     since="7.0.0",
-    summary="Count what several sorted sets have in common",
+    summary="Count the members of the intersection of sorted sets",
     complexity="O(N*K) for K sets of which the smallest has N members",
     syntax="numkeys:integer key... [LIMIT limit:integer]",
 )
@@ -262,13 +265,13 @@ def zintercard(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key_specs=_KEYS,
     group="sorted-set",
     since="6.2.0",
-    summary="Read what the first of several sorted sets has alone",
+    summary="Read the members of the first sorted set that are in none of the others",
     complexity=_DIFFERENCE,
     syntax="numkeys:integer key... [WITHSCORES]",
 )
 def zdiff(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    asked = _asked(db, args, 1, "zdiff")
-    return _reply(asked, _difference(db, asked))
+    operands = _operands(db, args, 1, "zdiff")
+    return _reply(operands, _difference(db, operands))
 
 
 @command(
@@ -279,9 +282,9 @@ def zdiff(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key_specs=_STORED_KEYS,
     group="sorted-set",
     since="6.2.0",
-    summary="Store what the first of several sorted sets has alone",
+    summary="Store the members of the first sorted set that are in none of the others",
     complexity=_DIFFERENCE,
     syntax="destination:key numkeys:integer key#1...",
 )
 def zdiffstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return store(db, SortedSetValue, b"zdiffstore", args[1], _difference(db, _asked(db, args, 2, "zdiffstore")))
+    return store(db, SortedSetValue, b"zdiffstore", args[1], _difference(db, _operands(db, args, 2, "zdiffstore")))

@@ -1,4 +1,4 @@
-"""ACL files as editors save them, and what is refused rather than misread."""
+"""ACL files are read as editors save them, and ambiguous ones are rejected."""
 
 from __future__ import annotations
 
@@ -42,12 +42,12 @@ def test_users_are_the_same_however_the_file_was_saved(data: bytes) -> None:
         "user bob on nopass +@all ~*\u00a0-@dangerous",
     ],
 )
-def test_a_space_that_only_looks_like_one_is_refused_where_it_would_hide_a_rule(line: str, encoding: str) -> None:
-    with pytest.raises(UsersError, match=r"^file:2: '.*' holds a space that is no plain one\."):
+def test_unicode_whitespace_is_rejected_where_it_would_hide_a_rule(line: str, encoding: str) -> None:
+    with pytest.raises(UsersError, match=r"^file:2: '.*' contains non-ASCII whitespace"):
         read(f"user alice on\n{line}\n".encode(encoding))
 
 
-def test_names_and_patterns_may_hold_such_spaces() -> None:
+def test_names_and_patterns_may_contain_unicode_whitespace() -> None:
     assert read("user jean\u00a0paul on ~mot\u00a0*\n".encode())[1] == (
         "user jean\u00a0paul on ~mot\u00a0* resetchannels -@all".encode()
     )

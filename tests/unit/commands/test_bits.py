@@ -1,4 +1,4 @@
-"""Bits and parts of strings: replies, effects and errors, long strings, and LCS against the textbook's table."""
+"""The bitmap and substring commands: replies, effects, errors, large strings, and LCS against a reference."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ def shard(tmp_path: Path) -> Iterator[OneShard]:
 
 
 SCRIPTS: dict[str, list[tuple[Any, Any]]] = {
-    "setbit answers the old bit and grows the string": [
+    "setbit returns the old bit and grows the string": [
         ("SETBIT k 9 1", 0), ("GET k", b"\0\x40"), ("SETBIT k 9 0", 1), ("SETBIT k 9 0", 0), ("STRLEN k", 2),
         ("SETBIT new 20 0", 0), ("GET new", bytes(3)), ("GETBIT new 1000", 0), ("GETBIT none 0", 0),
     ],
     "setbit keeps the expiry": [("SET k a", OK), ("EXPIRE k 10", 1), ("SETBIT k 0 1", 0), ("TTL k", 10)],
-    "setbit refuses": [
+    "setbit errors": [
         ("SETBIT k -1 1", BAD_OFFSET), ("SETBIT k 4294967296 1", BAD_OFFSET), ("SETBIT k x 1", BAD_OFFSET),
         ("SETBIT k 0 2", BAD_BIT), ("SETBIT k 0 -1", BAD_BIT), ("SETBIT k 0 x", BAD_BIT), ("GETBIT k -1", BAD_OFFSET),
         ("SETBIT other 0 1", WRONG_TYPE), ("GETBIT other 0", WRONG_TYPE), ("EXISTS k", 0),
@@ -75,7 +75,7 @@ SCRIPTS: dict[str, list[tuple[Any, Any]]] = {
         ("BITFIELD k GET u4 0 get i4 4", [15, -1]), ("BITFIELD none GET u63 #7", [0]), ("EXISTS none", 0),
         ("BITFIELD k", []), ("BITFIELD_RO k GET u8 0", [255]),
     ],
-    "bitfield overflows as it is told": [
+    "bitfield overflow modes": [
         ("BITFIELD k SET u8 0 250 INCRBY u8 0 10 OVERFLOW SAT INCRBY u8 0 255", [0, 4, 255]),
         ("BITFIELD k OVERFLOW FAIL INCRBY u8 0 1 GET u8 0", [None, 255]),
         ("BITFIELD s OVERFLOW SAT SET i8 0 127 INCRBY i8 0 1 INCRBY i8 0 -300", [0, 127, -128]),
@@ -83,7 +83,7 @@ SCRIPTS: dict[str, list[tuple[Any, Any]]] = {
         ("BITFIELD w SET i64 0 9223372036854775807 INCRBY i64 0 1", [0, INT_MIN]),
         ("BITFIELD f OVERFLOW FAIL SET u8 16 256", [None]), ("GET f", bytes(3)),
     ],
-    "bitfield refuses": [
+    "bitfield errors": [
         ("BITFIELD k GET u64 0", BAD_TYPE), ("BITFIELD k GET i65 0", BAD_TYPE), ("BITFIELD k GET x8 0", BAD_TYPE),
         ("BITFIELD k GET u0 0", BAD_TYPE), ("BITFIELD k GET u8 -1", BAD_OFFSET), ("BITFIELD k GET u8", SYNTAX),
         ("BITFIELD k SET u8 0", SYNTAX), ("BITFIELD k SET u8 0 x", NOT_INTEGER), ("BITFIELD k FETCH u8 0", SYNTAX),
@@ -113,7 +113,7 @@ SCRIPTS: dict[str, list[tuple[Any, Any]]] = {
 
 
 @pytest.mark.parametrize("title", SCRIPTS)
-def test_bits_and_parts_of_strings(shard: OneShard, title: str) -> None:
+def test_bitmap_and_substring_commands(shard: OneShard, title: str) -> None:
     shard.put_other_type(b"other")
     for line, expected in SCRIPTS[title]:
         reply = shard(line)
@@ -137,7 +137,7 @@ def test_strings_of_several_chunks(shard: OneShard) -> None:
     assert shard("GET t") == b"\xff" * size
 
 
-def test_bitfield_writes_the_fields_that_it_changes_and_not_what_lies_between(shard: OneShard) -> None:
+def test_bitfield_writes_only_the_changed_fields(shard: OneShard) -> None:
     shard([b"SET", b"k", bytes(1 << 20)])
     written_before = shard.engine.written_bytes
     assert shard("BITFIELD k SET u8 #0 1 GET u8 #500000 INCRBY u32 #262143 2") == [0, 0, 2]
@@ -156,7 +156,7 @@ def test_nothing_grows_beyond_the_limit_that_all_replicas_share(shard: OneShard)
 
 
 def redis_lcs(a: bytes, b: bytes) -> list[Match]:
-    """Redis's own way: the whole table, then back through it one step at a time."""
+    """The reference algorithm: fills the whole table, then backtracks one step at a time with Redis's tie-breaking."""
     table = [[0] * (len(b) + 1) for _ in range(len(a) + 1)]
     for i in range(1, len(a) + 1):
         for j in range(1, len(b) + 1):
@@ -182,14 +182,14 @@ texts = st.lists(st.sampled_from([b"a", b"b", b"c", b"\xff"]), max_size=40).map(
 
 
 @given(a=texts, b=texts)
-def test_lcs_takes_the_choices_of_redis(a: bytes, b: bytes) -> None:
+def test_lcs_breaks_ties_as_redis_does(a: bytes, b: bytes) -> None:
     expected = redis_lcs(a, b)
     assert matches(a, b) == expected
     assert length(a, b) == sum(match.length for match in expected)
 
 
-def test_lcs_of_two_long_strings_is_a_matter_of_rows() -> None:
-    """A loop over the 10^8 cells would take a minute, beyond the time limit of a test on a slow machine."""
+def test_lcs_of_large_strings_is_computed_by_rows() -> None:
+    """A loop over the 10^8 cells would take a minute, and exceed the test timeout on a slow machine."""
     generator = random.Random(2)
     a, b = (bytes(generator.choices(b"abcd", k=10_000)) for _ in range(2))
     found = matches(a, b)

@@ -1,6 +1,4 @@
-"""Commands that look at a value before they change it: SET with IFEQ and the like, DELEX, DELIFEQ, DIGEST, MSETEX and
-INCREX. The answers are those of Redis 8.8, that of DELIFEQ of Valkey 9.1.
-"""
+"""The conditional string commands: SET with IFEQ and its variants, DELEX, DELIFEQ, DIGEST, MSETEX and INCREX."""
 
 from __future__ import annotations
 
@@ -51,14 +49,14 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("DIGEST a", None), ("SET a hello", OK), ("DIGEST a", HELLO.encode()), ("SETRANGE e 0 x", 1),
         ("DIGEST e", b"eaf06c6480b2cd11"),
     ],
-    "delete if": [
+    "conditional delete": [
         ("DELEX a", 0), ("SET a 1", OK), ("DELEX a IFEQ 2", 0), ("DELEX a IFNE 1", 0), ("DELEX a IFNE 2", 1),
         ("DELEX a IFNE 2", 0), ("SET a hello", OK), (f"DELEX a IFDNE {HELLO}", 0), (f"DELEX a IFDEQ {HELLO}", 1),
         ("DELEX a IFEQ", "ERR wrong number of arguments for 'delex' command"), ("SET a 1", OK),
         ("DELEX a IF 1", "ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE"), ("DELEX a IFDEQ 1", BAD_DIGEST),
         ("DELIFEQ a 2", 0), ("DELIFEQ a 1", 1), ("DELIFEQ a 1", 0),
     ],
-    "several with one expiry": [
+    "msetex": [
         ("MSETEX 2 a 1 b 2 EX 100", 1), ("TTL b", 100), ("MSETEX 2 b 3 c 3 NX", 0), ("MSETEX 2 b 3 c 3 XX", 0),
         ("MSETEX 2 a 3 b 3 XX KEEPTTL", 1), ("TTL a", 100), ("GET b", b"3"), ("MSETEX 1 a 4", 1), ("TTL a", -1),
         ("MSETEX 2 a 1 b 1 PXAT 1", 1), ("EXISTS a b", 0), ("MSETEX 2 a 1 a 2", 1), ("GET a", b"2"),
@@ -78,7 +76,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("INCREX a BYINT 1 BYFLOAT 1", SYNTAX), ("INCREX a SATURATE SATURATE", SYNTAX), ("INCREX a LBOUND", SYNTAX),
         ("SET s x", OK), ("INCREX s", "ERR value is not an integer or out of range"),
     ],
-    "a counter of fractions": [
+    "a float counter": [
         ("INCREX a BYFLOAT 1.25 UBOUND 2", [Decimal(b"1.25"), Decimal(b"1.25")]),
         ("INCREX a BYFLOAT 1.25 UBOUND 2", [Decimal(b"1.25"), Decimal(b"0")]),
         ("INCREX a BYFLOAT 1.25 UBOUND 2 SATURATE", [Decimal(b"2"), Decimal(b"0.75")]), ("GET a", b"2"),
@@ -104,7 +102,7 @@ def test_replies(shard: OneShard, name: str) -> None:
         assert (reply.text if isinstance(reply, RespError) else reply) == expected, line
 
 
-def test_they_want_strings(shard: OneShard) -> None:
+def test_other_types_are_rejected(shard: OneShard) -> None:
     shard.put_other_type(b"l")
     for line in ("SET l 1 IFEQ 1", "SET l 1 IFDNE 1", "DIGEST l", "DELIFEQ l 1", "INCREX l"):
         assert shard(line).text.startswith("WRONGTYPE"), line
@@ -112,7 +110,7 @@ def test_they_want_strings(shard: OneShard) -> None:
     assert shard("DELEX l") == 1
 
 
-def test_events_are_told_of_what_has_changed(shard: OneShard) -> None:
+def test_events_are_emitted_only_for_changes(shard: OneShard) -> None:
     shard.db.observer = observer = Observer()
     observer.wanted = GENERIC | STRING
     for line in (
@@ -141,12 +139,12 @@ def test_an_expired_key_has_no_value_to_compare(shard: OneShard) -> None:
         ("SET a 1 IFEQ 1", ("RW", "update")), ("DELEX a", ("RM", "delete")), ("DELEX a IFEQ 1", ("RW", "delete")),
     ],
 )  # fmt: skip
-def test_what_they_do_with_a_key_depends_on_the_condition(line: str, flags: tuple[str, ...]) -> None:
+def test_key_access_flags_depend_on_the_condition(line: str, flags: tuple[str, ...]) -> None:
     args = line.encode().split()
     assert keys_and_access(resolve(args), args) == [(1, flags)]
 
 
-def test_the_keys_of_msetex_are_every_second_word() -> None:
+def test_the_keys_of_msetex_are_every_second_argument() -> None:
     args = b"MSETEX 2 a 1 b 2 NX".split()
     assert [at for at, _ in keys_and_access(resolve(args), args)] == [2, 4]
     assert keys_and_access(resolve(args), b"MSETEX 4 a 1 b 2 NX".split()) == ()

@@ -40,7 +40,7 @@ def test_each_call_makes_a_new_error() -> None:
     assert errors.syntax() == errors.syntax()
 
 
-def test_what_was_not_applied_says_so_and_what_may_have_been_is_told_apart() -> None:
+def test_errors_distinguish_not_applied_from_unknown_outcome() -> None:
     for error in (errors.cluster_down(), errors.misconf("disk full")):
         assert error.text.endswith("the command was not applied")
         assert not errors.is_outcome_unknown(error)
@@ -49,5 +49,5 @@ def test_what_was_not_applied_says_so_and_what_may_have_been_is_told_apart() -> 
         assert errors.is_outcome_unknown(error)
 
 
-def test_bytes_that_are_no_text_come_back_as_they_were() -> None:
+def test_invalid_utf8_is_echoed_unchanged() -> None:
     assert errors.unknown_command([b"\x80"]).text.encode(errors="surrogateescape")[21:22] == b"\x80"

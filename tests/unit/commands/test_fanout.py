@@ -1,4 +1,4 @@
-"""The standalone view over several shards answers as one server would, and is honest when a shard does not."""
+"""A fan-out over several shards replies as a single server would, and reports the failures of shards accurately."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ LATE = RespError("TIMEOUT no outcome in time; the command may have been applied"
 
 
 class ThreeShards:
-    """What a dispatcher does with `spread`: three shards and a map of slots."""
+    """A minimal dispatcher that fans commands out over three shards."""
 
     def __init__(self, directory: Path) -> None:
         self.shards = [OneShard(directory / str(i)) for i in range(3)]
@@ -76,7 +76,7 @@ commands = st.one_of(
 
 @settings(suppress_health_check=list(HealthCheck))
 @given(script=st.lists(commands, max_size=15))
-def test_many_shards_answer_as_one(three: ThreeShards, one: OneShard, script: list[list[bytes]]) -> None:
+def test_several_shards_reply_like_one(three: ThreeShards, one: OneShard, script: list[list[bytes]]) -> None:
     three([b"FLUSHALL"])
     one(b"FLUSHALL")
     for args in script:
@@ -105,19 +105,19 @@ def test_scan_visits_every_key_once_whatever_the_count(three: ThreeShards, count
     assert calls <= 600 // count * 4 + 2
 
 
-def test_random_key_is_fair_to_keys_not_to_shards(three: ThreeShards) -> None:
+def test_random_key_is_uniform_over_keys_not_shards(three: ThreeShards) -> None:
     three([b"FLUSHALL"])
     assert three([b"RANDOMKEY"]) is None
     many = [key for key in (b"m%d" % i for i in range(200)) if three.slots[slot_of(key)] == 0][:20]
-    lone = next(key for key in (b"l%d" % i for i in range(100)) if three.slots[slot_of(key)] == 1)
-    three([b"MSET", *(word for key in [*many, lone] for word in (key, b""))])
+    single = next(key for key in (b"l%d" % i for i in range(100)) if three.slots[slot_of(key)] == 1)
+    three([b"MSET", *(word for key in [*many, single] for word in (key, b""))])
     fanout.RANDOMKEY.rng = random.Random(3)
     seen = Counter(three([b"RANDOMKEY"]) for _ in range(400))
-    assert set(seen) == {*many, lone}
-    assert seen[lone] < 60  # 19 expected; a fair choice among shards would give 200
+    assert set(seen) == {*many, single}
+    assert seen[single] < 60  # 19 expected; a uniform choice of shard would give 200
 
 
-def test_only_the_shards_with_keys_are_asked(three: ThreeShards) -> None:
+def test_only_the_shards_that_own_the_keys_are_contacted(three: ThreeShards) -> None:
     three.calls.clear()
     three([b"MGET", b"{t}1", b"{t}2", b"{t}3"])
     assert three.calls == {three.slots[slot_of(b"t")]: 1}
@@ -136,7 +136,7 @@ def test_only_the_shards_with_keys_are_asked(three: ThreeShards) -> None:
         (b"FLUSHALL", [RespError("ERR syntax error")] * 2, RespError("ERR syntax error")),
     ],
 )  # fmt: skip
-def test_what_a_client_is_told_when_shards_fail(line: bytes, replies: list[Any], expected: Any) -> None:
+def test_replies_when_shards_fail(line: bytes, replies: list[Any], expected: Any) -> None:
     args = line.split()
     strategy = COMMANDS[args[0]].spread
     assert strategy is not None

@@ -1,4 +1,4 @@
-"""The commands about fields of hashes that expire, and what becomes of such fields."""
+"""The hash field expiration commands, and the removal of expired fields."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def shard(tmp_path: Path) -> Iterator[OneShard]:
 
 
 SCRIPTS: dict[str, list[tuple[str, Any]]] = {
-    "the four clocks": [
+    "the four expiry queries": [
         ("HEXPIRE h 100 FIELDS 2 a none", [1, -2]), ("HTTL h FIELDS 3 a b none", [100, -1, -2]),
         ("HPTTL h FIELDS 1 a", [100_000]), ("HEXPIRETIME h FIELDS 1 a", [SECOND + 100]),
         ("HPEXPIRETIME h FIELDS 1 a", [NOW_MS + 100_000]), ("HPEXPIRE h 1001 FIELDS 1 a", [1]),
@@ -67,7 +67,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("HEXPIRE h 60 XX FIELDS 1 a", [1]), ("HTTL h FIELDS 2 a b", [60, 50]),
         ("HEXPIRE h 1 XX NX FIELDS 1 a", "ERR Multiple condition flags specified"),
     ],
-    "a new value ends the expiry, and a sum does not": [
+    "a new value clears the expiry, but an increment keeps it": [
         ("HEXPIRE h 100 FIELDS 3 a b c", [1, 1, 1]), ("HSET h a 5", 0), ("HINCRBY h b 1", 3),
         ("HINCRBYFLOAT h c 1.5", b"4.5"), ("HTTL h FIELDS 3 a b c", [-1, 100, 100]), ("HDEL h b", 1),
         ("HSETNX h b 1", 1), ("HTTL h FIELDS 1 b", [-1]), ("RENAME h g", OK), ("HTTL g FIELDS 2 a c", [-1, 100]),
@@ -91,14 +91,14 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
     ],
     "hscan without values": [("HSCAN h 0 NOVALUES MATCH a", [b"0", [b"a"]]),
                               ("HSCAN h 0 NOVALUES x", "ERR syntax error")],
-    "times that do not fit": [
+    "times out of range": [
         ("HEXPIRE h x FIELDS 1 a", NOT_INTEGER), ("HEXPIRE h -1 FIELDS 1 a", NEGATIVE),
         (f"HPEXPIREAT h {AT_MS_MAX} FIELDS 1 a", [1]),
         (f"HPEXPIREAT h {AT_MS_MAX + 1} FIELDS 1 a", "ERR invalid expire time in 'hpexpireat' command"),
         (f"HPEXPIRE h {AT_MS_MAX} FIELDS 1 a", "ERR invalid expire time in 'hpexpire' command"),
         ("HSETEX h EX x FIELDS 1 a 1", NOT_INTEGER), ("HGETEX h FIELDS 1 a EX", "ERR missing expire time"),
     ],
-    "fields that are not as many as is said": [
+    "wrong field count": [
         ("HEXPIRE h 1 FIELDS 2 a", TOO_FEW), ("HEXPIRE h 1 FIELDS 1 a b", "ERR unknown argument: b"),
         ("HEXPIRE h 1 FIELDS 0 a", "ERR Parameter `numFields` should be greater than 0"),
         ("HEXPIRE h 1 NX FIELDS 1", "ERR FIELDS requires at least numfields and one field argument"),
@@ -110,7 +110,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("HSETEX h FNX KEEPTTL FIELDS", "ERR wrong number of arguments for 'hsetex' command"),
         ("HGETEX h EX 1 PERSIST", ONE_EXPIRY.format("PERSIST")),
     ],
-    "other types are refused": [
+    "other types are rejected": [
         (line, WRONG_TYPE)
         for line in (
             "HEXPIRE other x FIELDS 1 a", "HTTL other FIELDS 1 a", "HPERSIST other FIELDS 1 a",
@@ -149,7 +149,7 @@ def test_events(shard: OneShard, line: str, expected: str) -> None:
     assert b" ".join(name for _, name, _ in observer.events).decode() == expected
 
 
-# --- what has expired ---
+# --- expired fields ---
 
 
 @pytest.fixture
@@ -160,7 +160,7 @@ def leader(tmp_path: Path) -> Iterator[Leader]:
 
 
 def expire(leader: Leader) -> list[Any]:
-    """What the leader does about ten times per second. Returns the events."""
+    """Runs one active expiry cycle, as the leader does about ten times per second. Returns the events."""
     result = leader.run(Ops([[EXPIRE_OP, *leader.machine.due(100)]]))
     leader.machine.db.observer = None
     leader.commit(result)
@@ -175,7 +175,7 @@ def expire(leader: Leader) -> list[Any]:
         ("HSET short b 1", 1), ("HGETALL short", {}), ("HRANDFIELD h 5", [b"c"]), ("HSCAN short 0", [b"0", []]),
     ],
 )  # fmt: skip
-def test_a_field_that_has_expired_is_there_for_nobody(leader: Leader, line: str, reply: Any) -> None:
+def test_an_expired_field_is_invisible_to_all_commands(leader: Leader, line: str, reply: Any) -> None:
     leader.now_ms += 19
     assert leader.machine.read([b"HLEN", b"h"]) == 3
     leader.now_ms += 1
@@ -184,7 +184,7 @@ def test_a_field_that_has_expired_is_there_for_nobody(leader: Leader, line: str,
     assert leader(line) == [reply]
 
 
-def test_other_fields_can_be_read_meanwhile(leader: Leader) -> None:
+def test_other_fields_stay_readable(leader: Leader) -> None:
     leader.now_ms += 20
     for args in ([b"HGET", b"h"], [b"HMGET", b"h", b"c"], [b"HEXISTS", b"h"], [b"HSTRLEN", b"h"]):
         assert leader.machine.read([*args, b"c"]) in (b"3", [b"3", b"3"], 1)
@@ -193,13 +193,13 @@ def test_other_fields_can_be_read_meanwhile(leader: Leader) -> None:
 
 
 @pytest.mark.parametrize("command", ["RENAME short new", "COPY short new"])
-def test_a_hash_of_which_all_has_expired_goes_wherever_it_is(leader: Leader, command: str) -> None:
+def test_a_hash_whose_fields_have_all_expired_is_removed(leader: Leader, command: str) -> None:
     leader.now_ms += 20
     leader(command)
     assert leader("HLEN new", "HLEN short", "EXISTS new short") == [0, 0, 0]
 
 
-def test_fields_that_nobody_asks_for_are_removed_when_their_time_comes(leader: Leader) -> None:
+def test_expired_fields_are_removed_without_being_accessed(leader: Leader) -> None:
     leader("HEXPIRE h 5 FIELDS 1 c")
     assert leader.machine.due(100) == []
     observer = leader.machine.db.observer = Observer()
@@ -215,7 +215,7 @@ def test_fields_that_nobody_asks_for_are_removed_when_their_time_comes(leader: L
     assert not leader.engine.buckets[TIMERS_BUCKET]
 
 
-def test_a_timer_goes_with_its_hash_and_is_no_key(leader: Leader) -> None:
+def test_a_timer_follows_its_hash_and_is_not_visible_as_a_key(leader: Leader) -> None:
     assert leader.machine.read([b"DBSIZE"]) == 2
     assert len(leader.engine.buckets[TIMERS_BUCKET]) == 2
     assert leader("DEL short", "SET h x") == [1, OK]

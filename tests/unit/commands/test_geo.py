@@ -1,4 +1,4 @@
-"""The commands about places: replies, errors, events, keys, and that searches find all there is, but look at little."""
+"""The geospatial commands: replies, errors, events, keys, and searches that are complete but read few members."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from respkv.commands.core.access import keys_and_access
 from respkv.commands.core.table import COMMANDS, spec_keys
 from respkv.commands.zsets import geohash
-from respkv.commands.zsets.geohash import LATITUDE_MAX, Box, Circle, Place
+from respkv.commands.zsets.geohash import LATITUDE_MAX, Box, Circle, Point
 from respkv.keyspace.collections import pages
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.events import Observer
@@ -69,7 +69,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("EXISTS to", 0), (CITIES[0].replace("k", "to", 1), 2), ("GEORADIUSBYMEMBER none x 1 km STORE to", 0),
         ("EXISTS to", 0), ("GEORADIUSBYMEMBER k Palermo 1 km STORE k", 1), ("ZCARD k", 1),
     ],
-    "refusals": [
+    "errors": [
         CITIES, ("RPUSH l x", 1), ("GEOADD k NX XX 1 2 a", SYNTAX), ("GEOADD k 1 2 a 1", SYNTAX),
         ("GEOADD k x 2 a", NOT_FLOAT), ("GEOADD k NX CH CH", SYNTAX),
         ("GEOADD k 181 2.5 a", "ERR invalid longitude,latitude pair 181.000000,2.500000"),
@@ -107,43 +107,43 @@ def test_replies(shard: OneShard, script: list[tuple[str, Any]]) -> None:
         assert (reply.text if isinstance(reply, RespError) else reply) == wanted, line
 
 
-def any_place(rng: random.Random) -> Place:
-    """Often near a pole or the 180th meridian."""
+def random_point(rng: random.Random) -> Point:
+    """Returns a random point, often near a pole or the 180th meridian."""
     longitude = rng.choice([rng.uniform(-180, 180), rng.uniform(175, 180), rng.uniform(-180, -175)])
     latitude = rng.choice([rng.uniform(-LATITUDE_MAX, LATITUDE_MAX), rng.uniform(80, LATITUDE_MAX)])
-    return Place(longitude, latitude * rng.choice([-1, 1]))
+    return Point(longitude, latitude * rng.choice([-1, 1]))
 
 
-def test_any_score_is_some_place() -> None:
+def test_every_score_decodes_to_a_point() -> None:
     for score in (0.0, -1.0, 0.5, 2.0**53, 2.0**70, float("inf"), float("-inf")):
-        place = geohash.place_of(score)
-        assert abs(place.longitude) <= 180
-        assert abs(place.latitude) <= LATITUDE_MAX
+        point = geohash.point_of(score)
+        assert abs(point.longitude) <= 180
+        assert abs(point.latitude) <= LATITUDE_MAX
         assert len(geohash.text_of(score)) == 11
 
 
-def test_a_place_is_kept_to_less_than_a_metre() -> None:
+def test_a_point_is_stored_with_less_than_a_metre_of_error() -> None:
     rng = random.Random(1)
-    for place in [any_place(rng) for _ in range(1000)]:
-        assert geohash.distance(place, geohash.place_of(geohash.score_of(place))) < 1
+    for point in [random_point(rng) for _ in range(1000)]:
+        assert geohash.distance(point, geohash.point_of(geohash.score_of(point))) < 1
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_nine_cells_cover_the_area_of_a_search(seed: int) -> None:
-    """Also behind a pole and the 180th meridian."""
+    """The cells also cover areas that cross a pole or the 180th meridian."""
     rng = random.Random(seed)
-    places = [any_place(rng) for _ in range(500)]
+    points = [random_point(rng) for _ in range(500)]
     for _ in range(100):
-        center, size = any_place(rng), 10 ** rng.uniform(3, 7.5)
+        center, size = random_point(rng), 10 ** rng.uniform(3, 7.5)
         shape = rng.choice([Circle(size), Box(size, 10 ** rng.uniform(3, 7.5))])
         ranges = geohash.ranges(center, shape)
         assert len(ranges) <= 9
-        for place in places:
-            if shape.distance(center, place) is not None:
-                assert any(first <= geohash.score_of(place) < end for first, end in ranges), (center, shape, place)
+        for point in points:
+            if shape.distance(center, point) is not None:
+                assert any(first <= geohash.score_of(point) < end for first, end in ranges), (center, shape, point)
 
 
-def test_searches_look_at_little(shard: OneShard, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_searches_read_few_members(shard: OneShard, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(1)
     words = [
         word
@@ -163,7 +163,7 @@ def test_searches_look_at_little(shard: OneShard, monkeypatch: pytest.MonkeyPatc
     assert 0 < sum(looked) < 50
 
 
-def test_events_of_the_keyspace(shard: OneShard) -> None:
+def test_keyspace_events(shard: OneShard) -> None:
     observer = shard.db.observer = Observer()
     observer.wanted = -1
     for line, names in {
@@ -184,7 +184,7 @@ def test_events_of_the_keyspace(shard: OneShard) -> None:
         ("GEORADIUSBYMEMBER k m 3 m store k", "k k"), ("GEORADIUSBYMEMBER k m 3 m STORE", "k"),
     ],
 )  # fmt: skip
-def test_where_a_search_stores_is_known_before(line: str, keys: str) -> None:
+def test_the_destination_key_is_found_before_execution(line: str, keys: str) -> None:
     args = line.encode().split()
     spec = COMMANDS[args[0]]
     assert b" ".join(spec_keys(spec, args)).decode() == keys

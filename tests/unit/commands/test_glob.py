@@ -1,4 +1,4 @@
-"""Patterns match as Redis's stringmatchlen does, corners included, and none takes long."""
+"""Patterns match as with Redis's stringmatchlen, including its edge cases, and none is slow."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_case_is_ignored_when_asked() -> None:
 @pytest.mark.parametrize(
     "pattern", [b"*a" * 200 + b"b", b"*?a" * 100 + b"b", b"*[ab]a" * 100 + b"c*", b"a*" * 2000 + b"b"]
 )
-def test_no_pattern_is_tried_twice(pattern: bytes) -> None:
+def test_matching_does_not_backtrack(pattern: bytes) -> None:
     started = time.process_time()
     assert not matches(pattern, b"a" * 20_000)
     assert time.process_time() - started < 2

@@ -1,4 +1,4 @@
-"""The commands of hashes and sets: replies, errors, events, and what chance must leave true."""
+"""The hash and set commands: replies, errors, events, and the distribution of random picks."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def sorted_set(*members: bytes) -> OrderedSet:
 
 
 SCRIPTS: dict[str, list[tuple[str, Any]]] = {
-    "hset counts what is new": [
+    "hset counts new fields": [
         ("HSET h a 1 b 2 a 3", 2), ("HSET h a 4 c 5", 1), ("HGETALL h", {b"a": b"4", b"b": b"2", b"c": b"5"}),
         ("HMSET h d 6", OK), ("HLEN h", 4), ("HSETNX h d 7", 0), ("HSETNX h e 7", 1), ("HSETNX new e 7", 1),
         ("HSET h a 1 b", ARITY),
@@ -50,7 +50,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("HSTRLEN h b", 3), ("HSTRLEN h x", 0), ("HEXISTS h a", 1), ("HEXISTS h x", 0), ("HKEYS h", [b"a", b"b"]),
         ("HVALS h", [b"12", b"345"]), ("TYPE h", "hash"),
     ],
-    "what no key has": [
+    "missing pattern keys": [
         ("HGET h a", None), ("HMGET h a b", [None, None]), ("HGETALL h", {}), ("HKEYS h", []), ("HVALS h", []),
         ("HLEN h", 0), ("HSTRLEN h a", 0), ("HEXISTS h a", 0), ("HDEL h a", 0), ("HRANDFIELD h", None),
         ("HRANDFIELD h 3", []), ("HSCAN h 0 nonsense", [b"0", []]), ("SREM s a", 0), ("SMEMBERS s", OrderedSet([])),
@@ -58,7 +58,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("SPOP s 2", OrderedSet([])), ("SRANDMEMBER s", None), ("SRANDMEMBER s -2", []), ("SSCAN s 0", [b"0", []]),
         ("SMOVE s other a", 0), ("SINTER s other2", OrderedSet([])), ("SINTERCARD 1 s", 0), ("DBSIZE", 1),
     ],
-    "a hash goes with its last field": [
+    "a hash is deleted with its last field": [
         ("HSET h a 1 b 2", 2), ("EXPIRE h 100", 1), ("HDEL h a x", 1), ("TTL h", 100), ("HDEL h b a", 1),
         ("EXISTS h", 0), ("HSET h a 1", 1), ("TTL h", -1),
     ],
@@ -91,18 +91,18 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("SUNION b c none", sorted_set(b"2", b"3", b"4", b"5", b"6")), ("SUNION a other", WRONG_TYPE),
         ("SINTER none other", WRONG_TYPE),
     ],
-    "what several sets come to is stored": [
+    "stored set operations": [
         ("SADD a 1 2", 2), ("SADD b 2 3", 2), ("EXPIRE a 100", 1), ("SINTERSTORE a a b", 1), ("TTL a", -1),
         ("SMEMBERS a", sorted_set(b"2")), ("SUNIONSTORE other a b", 2), ("TYPE other", "set"),
         ("SDIFFSTORE b a b", 0), ("EXISTS b", 0), ("SDIFFSTORE b b a", 0),
     ],
-    "sintercard refuses": [
+    "sintercard errors": [
         ("SINTERCARD 0 a", NUMKEYS), ("SINTERCARD x a", NUMKEYS),
         ("SINTERCARD 2 a", "ERR Number of keys can't be greater than number of args"),
         ("SINTERCARD 1 a b", SYNTAX), ("SINTERCARD 1 a LIMIT", SYNTAX), ("SINTERCARD 1 a LIMIT x", LIMIT),
         ("SINTERCARD 1 a LIMIT -1", LIMIT),
     ],
-    "numbers of random members": [
+    "random member counts": [
         ("HSET h a 1", 1), ("SADD s a", 1), ("HRANDFIELD h", b"a"), ("HRANDFIELD h 5", [b"a"]),
         ("HRANDFIELD h -3 WITHVALUES", Pairs([(b"a", b"1")] * 3)), ("HRANDFIELD h 5 withvalues", Pairs([(b"a", b"1")])),
         ("HRANDFIELD h x y", NOT_INTEGER), ("HRANDFIELD h 1 y", SYNTAX), ("HRANDFIELD h 1 WITHVALUES y", SYNTAX),
@@ -119,7 +119,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("HSCAN h 0 TYPE hash", SYNTAX), ("HSCAN h x", "ERR invalid cursor"), ("HSCAN other 0", WRONG_TYPE),
         ("SADD s a b", 2), ("SSCAN s 0 MATCH b", [b"0", [b"b"]]), ("SSCAN s 0 COUNT", SYNTAX),
     ],
-    "other types are refused": [
+    "other types are rejected": [
         (f"{line}", WRONG_TYPE)
         for line in (
             "HSET other a 1", "HSETNX other a 1", "HGET other a", "HMGET other a", "HGETALL other", "HKEYS other",
@@ -133,7 +133,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
 
 
 def plain(reply: Any) -> Any:
-    """Errors and types as text; sets in order."""
+    """Normalizes a reply for comparison: errors and simple strings become text, and sets are sorted."""
     if isinstance(reply, RespError):
         return reply.text
     if isinstance(reply, OrderedSet):
@@ -171,7 +171,7 @@ def test_events(shard: OneShard, line: str, expected: str) -> None:
 
 @pytest.mark.parametrize("size", [5, 2000])
 def test_every_member_is_picked_equally_often(shard: OneShard, size: int) -> None:
-    """Whether the collection has one page or many."""
+    """Random picks are uniform whether the collection has one page or many."""
     members = [b"%d" % number for number in range(size)]
     shard([b"SADD", b"s", *members])
     picked = Counter(shard(b"SRANDMEMBER s -%d" % (size * 20)))
@@ -193,7 +193,7 @@ def test_spop_takes_each_member_once(shard: OneShard, size: int) -> None:
     assert {*popped, *shard("SMEMBERS s").items} == members
 
 
-def test_scans_of_a_large_hash_return_what_is_there_throughout(shard: OneShard) -> None:
+def test_a_scan_of_a_large_hash_returns_every_field_that_exists_throughout(shard: OneShard) -> None:
     fields = {b"%d" % number: b"x" for number in range(3000)}
     shard([b"HSET", b"h", *[word for item in fields.items() for word in item]])
     found: dict[bytes, bytes] = {}

@@ -1,4 +1,4 @@
-"""PFADD, PFCOUNT, PFMERGE and PFDEBUG: replies, errors, events, and the bytes that Redis keeps."""
+"""PFADD, PFCOUNT, PFMERGE and PFDEBUG: replies, errors, events, and byte compatibility with Redis."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from respkv.keyspace.values import InDoubt
 from respkv.reply import OK, RespError, Simple
 from tests.support.one_shard import OneShard
 
-NOT_ONE = "WRONGTYPE Key is not a valid HyperLogLog string value."
+NOT_HLL = "WRONGTYPE Key is not a valid HyperLogLog string value."
 CORRUPTED = "INVALIDOBJ Corrupted HLL object detected"
 ABC = "PFADD k a b c"
 
@@ -32,7 +32,7 @@ def shard(tmp_path: Path) -> Iterator[OneShard]:
 def ask(shard: OneShard, line: str | list[bytes]) -> Any:
     try:
         return shard(line)
-    except InDoubt:  # a new count is kept
+    except InDoubt:  # caching a new count is a write
         with shard.batch():
             return shard(line)
 
@@ -50,15 +50,15 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
     ],
     "expiry": [("SET k HYLL", OK), ("DEL k", 1), (ABC, 1), ("EXPIRE k 9", 1), ("PFADD k d", 1), ("PFCOUNT k", 4),
                ("PFMERGE k", OK), ("PFDEBUG TODENSE k", 1), ("PFADD k e", 1), ("TTL k", 9)],
-    "refusals": [
-        ("SET s x", OK), ("SET e HYLL", OK), ("RPUSH l x", 1), ("PFADD s a", NOT_ONE), ("PFCOUNT e", NOT_ONE),
-        ("PFMERGE k s", NOT_ONE), ("PFCOUNT none s", NOT_ONE),
+    "errors": [
+        ("SET s x", OK), ("SET e HYLL", OK), ("RPUSH l x", 1), ("PFADD s a", NOT_HLL), ("PFCOUNT e", NOT_HLL),
+        ("PFMERGE k s", NOT_HLL), ("PFCOUNT none s", NOT_HLL),
         ("PFADD l a", "WRONGTYPE Operation against a key holding the wrong kind of value"), ("EXISTS k", 0),
         ("PFDEBUG ENCODING k", "ERR The specified key does not exist"), (ABC, 1),
         ("PFDEBUG x k", "ERR Unknown PFDEBUG subcommand 'x'"), ("APPEND k hello", 32), ("PFCOUNT k", CORRUPTED),
         ("PFMERGE m k", CORRUPTED), ("PFDEBUG TODENSE k", CORRUPTED), ("EXISTS m", 0),
         ("PFADD d a", 1), ("PFDEBUG TODENSE d", 1), ("PFDEBUG DECODE d", "ERR HLL encoding is not sparse"),
-        ("APPEND d x", 12305), ("PFCOUNT d", NOT_ONE),
+        ("APPEND d x", 12305), ("PFCOUNT d", NOT_HLL),
     ],
 }  # fmt: skip
 
@@ -82,7 +82,7 @@ def test_the_bytes_are_those_of_redis_7_0(shard: OneShard) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 50, 1500, 40_000])
-def test_estimates_are_near_and_do_not_depend_on_the_form(shard: OneShard, count: int) -> None:
+def test_estimates_are_accurate_and_independent_of_the_encoding(shard: OneShard, count: int) -> None:
     elements = [b"%d" % number for number in range(count)]
     ask(shard, "PFADD dense")
     ask(shard, "PFDEBUG TODENSE dense")
@@ -95,7 +95,7 @@ def test_estimates_are_near_and_do_not_depend_on_the_form(shard: OneShard, count
     assert ask(shard, "PFDEBUG GETREG k") == ask(shard, "PFDEBUG GETREG dense")
 
 
-def test_it_is_sparse_up_to_a_limit(shard: OneShard) -> None:
+def test_the_encoding_is_sparse_up_to_a_limit(shard: OneShard) -> None:
     shard.db.encodings = Encodings(hyperloglog_bytes=27)
     for elements, form in (("a b c", b"sparse"), ("d", b"dense")):
         ask(shard, f"PFADD k {elements}")
@@ -103,7 +103,7 @@ def test_it_is_sparse_up_to_a_limit(shard: OneShard) -> None:
     assert ask(shard, "PFCOUNT k") == 4
 
 
-def test_damaged_ones_are_refused_or_counted(shard: OneShard) -> None:
+def test_corrupt_values_are_rejected_or_counted(shard: OneShard) -> None:
     rng = random.Random(1)
     for count in [3] * 100 + [300] * 50 + [3000] * 20:
         places = [hyperloglog.place(rng.randbytes(8)) for _ in range(count)]
@@ -117,7 +117,7 @@ def test_damaged_ones_are_refused_or_counted(shard: OneShard) -> None:
     assert isinstance(ask(shard, "PFCOUNT k k"), RespError)
 
 
-def test_events_of_the_keyspace(shard: OneShard) -> None:
+def test_keyspace_events(shard: OneShard) -> None:
     observer = shard.db.observer = Observer()
     observer.wanted = -1
     for line, names in {

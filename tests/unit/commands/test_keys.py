@@ -1,4 +1,4 @@
-"""The commands about keys: replies, effects, errors, and what each does to a key whose time has come."""
+"""The generic key commands: replies, effects, errors, and their treatment of expired keys."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ def shard(tmp_path: Path) -> Iterator[OneShard]:
 
 
 SCRIPTS: dict[str, list[tuple[str, Any]]] = {
-    "del and unlink count what was there": [
+    "del and unlink count the deleted keys": [
         ("MSET a 1 b 2 c 3", OK), ("DEL a a none", 1), ("UNLINK b other", 2), ("DBSIZE", 1), ("DEL none", 0),
     ],
     "exists and touch count repetitions": [
         ("SET a 1", OK), ("EXISTS a a none other", 3), ("TOUCH a a none other", 3),
     ],
     "type": [("SET a 1", OK), ("TYPE a", Simple(b"string")), ("TYPE none", Simple(b"none"))],
-    "expire and the four clocks": [
+    "expire and the four expiry queries": [
         ("SET k 1", OK), ("EXPIRE k 100", 1), ("TTL k", 100), ("PTTL k", 100_000), ("EXPIRETIME k", SECOND + 100),
         ("PEXPIRETIME k", NOW_MS + 100_000), ("PEXPIRE k 1499", 1), ("TTL k", 1), ("PEXPIRE k 1500", 1), ("TTL k", 2),
         (f"EXPIREAT k {SECOND + 9}", 1), ("PTTL k", 9000), (f"PEXPIREAT k {NOW_MS + 5}", 1), ("PTTL k", 5),
@@ -59,14 +59,14 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("EXPIRE k 60 XX GT", 1), ("PERSIST k", 1), ("EXPIRE k 70 LT", 1), ("TTL k", 70), ("EXPIRE k -1 LT", 1),
         ("EXISTS k", 0),
     ],
-    "conditions that do not go together": [
+    "incompatible conditions": [
         ("EXPIRE k 1 NX XX", "ERR NX and XX, GT or LT options at the same time are not compatible"),
         ("EXPIRE k 1 NX GT", "ERR NX and XX, GT or LT options at the same time are not compatible"),
         ("EXPIRE k 1 LT NX", "ERR NX and XX, GT or LT options at the same time are not compatible"),
         ("EXPIRE k 1 GT LT", "ERR GT and LT options at the same time are not compatible"),
         ("EXPIRE k x AB NX XX", "ERR Unsupported option AB"), ("EXPIRE k 1 NX NX", 0),
     ],
-    "times that do not fit": [
+    "times out of range": [
         ("EXPIRE k x", NOT_INTEGER), ("EXPIRE k 1.5", NOT_INTEGER),
         (f"EXPIRE k {INT_MAX // 1000}", "ERR invalid expire time in 'expire' command"),
         (f"EXPIRE k {INT_MAX // 1000 + 1}", "ERR invalid expire time in 'expire' command"),
@@ -83,7 +83,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("SET a 1 EX 10", OK), ("FLUSHALL", OK), ("DBSIZE", 0), ("SET a 1", OK), ("TTL a", -1), ("FLUSHDB async", OK),
         ("DBSIZE", 0), ("FLUSHALL SYNC", OK), ("FLUSHALL now", SYNTAX), ("FLUSHDB SYNC ASYNC", SYNTAX),
     ],
-    "scan refuses": [
+    "scan errors": [
         ("SCAN x", CURSOR), ("SCAN 18446744073709551616", CURSOR), ("SCAN 1.0", CURSOR), ("SCAN 0 COUNT", SYNTAX),
         ("SCAN 0 COUNT 0", SYNTAX), ("SCAN 0 COUNT x", NOT_INTEGER),
         ("SCAN 0 MATCH", SYNTAX), ("SCAN 0 nonsense 1", SYNTAX), ("SCAN x COUNT 0", CURSOR),
@@ -123,10 +123,10 @@ def test_an_expired_key_is_absent_before_its_removal(shard: OneShard, line: str,
     assert shard("GET k") == b"5"
     shard.db.now_ms += 1
     assert shard(line) == reply
-    assert shard("TTL k") in (-2, -1)  # what wrote it anew did not inherit the expiry
+    assert shard("TTL k") in (-2, -1)  # a command that recreated the key did not inherit the expiry
 
 
-def test_removal_of_expired_keys_spares_what_was_written_since(shard: OneShard) -> None:
+def test_removal_of_expired_keys_spares_rewritten_keys(shard: OneShard) -> None:
     for key in ("gone", "renewed", "persistent"):
         shard(f"SET {key} 1 PX 100")
     shard("SET young 1 PX 101")
@@ -139,7 +139,7 @@ def test_removal_of_expired_keys_spares_what_was_written_since(shard: OneShard) 
 
 
 def test_a_collection_keeps_its_items_whatever_its_expiry(shard: OneShard) -> None:
-    """Records of changes have no room for the latest ones."""
+    """The latest expiry times do not fit into a collection's change records."""
     shard([b"HSET", b"h", *(b"%d" % number for number in range(200))])
     shard("HSET h 0 new")
     shard("HDEL h 2")
@@ -155,7 +155,7 @@ def test_a_collection_keeps_its_items_whatever_its_expiry(shard: OneShard) -> No
     assert (shard("HLEN h"), shard("PEXPIRETIME h")) == (99, INT_MAX)
 
 
-def test_scan_returns_every_key_once_and_survives_changes_of_others(shard: OneShard) -> None:
+def test_scan_returns_every_key_once_despite_concurrent_changes(shard: OneShard) -> None:
     stay = {b"stay%d" % i for i in range(300)}
     for key in stay:
         shard([b"SET", key, b""])
@@ -182,7 +182,7 @@ def test_scan_takes_whole_slots(shard: OneShard) -> None:
     assert shard([b"SCAN", cursor]) == [b"0", []]
 
 
-def test_the_walks_inside_a_batch_see_its_writes(shard: OneShard) -> None:
+def test_keyspace_iteration_inside_a_batch_sees_its_writes(shard: OneShard) -> None:
     shard("MSET a 1 b 1 c 1")
     with shard.batch():
         db, context = shard.db, shard.context
@@ -215,7 +215,7 @@ def test_random_key_reaches_all_keys(shard: OneShard) -> None:
     assert {shard("RANDOMKEY") for _ in range(400)} == names
 
 
-def test_random_key_knows_what_the_run_has_changed_and_looks_at_few_keys(
+def test_random_key_sees_the_writes_of_its_batch_and_examines_few_keys(
     shard: OneShard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(10):

@@ -37,13 +37,13 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("LPOP l", None), ("RPOP l 0", NULL_ARRAY), ("LLEN l", 0), ("RPUSH l a b", 2), ("RPOP l 0", []),
         ("RPOP l 2", [b"b", b"a"]), ("RPOP l 1", NULL_ARRAY),
     ],
-    "pop refuses": [
+    "pop errors": [
         ("LPOP l x", "ERR value is out of range, must be positive"),
         ("LPOP l -1", "ERR value is out of range, must be positive"),
         ("RPOP l 1 2", "ERR wrong number of arguments for 'rpop' command"), ("SET s 1", OK), ("LPOP s", WRONG_TYPE),
         ("LPOP s 0", WRONG_TYPE), ("LPUSH s 1", WRONG_TYPE), ("LLEN s", WRONG_TYPE), ("RPUSHX s 1", WRONG_TYPE),
     ],
-    "push to what exists": [
+    "push to an existing list": [
         ("LPUSHX l a", 0), ("RPUSHX l a", 0), ("EXISTS l", 0), ("RPUSH l a", 1), ("LPUSHX l b c", 3),
         ("RPUSHX l d", 4), ("LRANGE l 0 -1", [b"c", b"b", b"a", b"d"]),
     ],
@@ -81,7 +81,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("LPOS l c COUNT 0 MAXLEN 7 RANK 1", [2, 6]), ("LPOS l c RANK -1 COUNT 0 MAXLEN 2", [7, 6]),
         ("LPOS l x COUNT 0", []), ("LPOS l c RANK 9223372036854775807", None),
     ],
-    "position refuses": [
+    "position errors": [
         ("LPOS l a RANK", SYNTAX), ("LPOS l a FIRST 1", SYNTAX), ("LPOS l a COUNT -1", "ERR COUNT can't be negative"),
         ("LPOS l a MAXLEN x", "ERR MAXLEN can't be negative"), ("LPOS l a RANK x", NOT_INTEGER),
         ("LPOS l a RANK 0", RANK_ZERO),
@@ -104,7 +104,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("LMPOP 2 a b right count 2", [b"b", [b"4", b"3"]]), ("LMPOP 1 b LEFT COUNT 9", [b"b", [b"2"]]),
         ("EXISTS b", 0), ("SET s 1", OK), ("LMPOP 2 s b LEFT", WRONG_TYPE),
     ],
-    "pop from the first of several refuses": [
+    "pop from the first of several errors": [
         ("LMPOP 0 a LEFT", "ERR numkeys should be greater than 0"),
         ("LMPOP x a LEFT", "ERR numkeys should be greater than 0"), ("LMPOP 2 a LEFT", SYNTAX),
         ("LMPOP 1 a up", SYNTAX),
@@ -141,8 +141,10 @@ def test_events_are_those_of_redis(shard: OneShard, line: str, events: str) -> N
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_lists_of_many_pages_are_as_small_ones(shard: OneShard, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
-    """The same commands on a list in one page and on one in many."""
+def test_lists_of_many_pages_behave_like_small_ones(
+    shard: OneShard, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    """Runs the same commands on a single-page list and a multi-page list."""
     rng = random.Random(seed)
     items = [b"%d" % rng.randrange(9) for _ in range(300)]
     for key in (b"small", b"large"):

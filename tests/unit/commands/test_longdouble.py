@@ -1,4 +1,4 @@
-"""80-bit arithmetic: corners of reading and writing, and that every result is the nearest one there is."""
+"""80-bit arithmetic: edge cases of parsing and formatting, and correct rounding of every result."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from respkv.commands.core.longdouble import add, parse, text_of
 
 
-def shown(text: bytes) -> bytes | None:
+def formatted(text: bytes) -> bytes | None:
     value = parse(text)
     return None if value is None or isinstance(value, float) else text_of(value)
 
@@ -31,7 +31,7 @@ def shown(text: bytes) -> bytes | None:
     ],
 )  # fmt: skip
 def test_numbers(text: bytes, expected: bytes) -> None:
-    assert shown(text) == expected
+    assert formatted(text) == expected
 
 
 @pytest.mark.parametrize(
@@ -39,11 +39,11 @@ def test_numbers(text: bytes, expected: bytes) -> None:
              b"NaN(1)", b"1e4933", b"-1e4933", b"1e99999999999999999999", b"1e-4970", b"0x1p16384",
              b"0x1p-99999", b"9" * 5120]
 )  # fmt: skip
-def test_what_is_no_number_or_does_not_fit(text: bytes) -> None:
+def test_invalid_and_out_of_range_numbers_are_rejected(text: bytes) -> None:
     assert parse(text) is None
 
 
-def test_infinity_is_read_but_never_a_sum() -> None:
+def test_infinity_is_parsed_but_is_never_a_sum() -> None:
     assert [parse(b"inf"), parse(b"-INFINITY")] == [math.inf, -math.inf]
     assert add(math.inf, (1, 0)) is None
     largest = parse(b"0x1.fffffffffffffffep16383")
@@ -59,7 +59,7 @@ def test_rounding_is_half_to_even_to_64_bits() -> None:
 
 
 def test_every_digit_of_the_largest_number_is_written() -> None:
-    assert shown(b"0x1.fffffffffffffffep16383") == _digits((2**64 - 1) << (16384 - 64))
+    assert formatted(b"0x1.fffffffffffffffep16383") == _digits((2**64 - 1) << (16384 - 64))
 
 
 def _digits(value: int) -> bytes:
@@ -93,7 +93,7 @@ def test_a_sum_is_the_nearest_representable_number(left: bytes, right: bytes) ->
 
 
 @given(number=numbers)
-def test_a_text_is_the_nearest_with_17_decimals_and_reads_back_the_same(number: bytes) -> None:
+def test_formatting_rounds_to_17_decimals_and_round_trips(number: bytes) -> None:
     value = parse(number)
     assume(isinstance(value, tuple))
     assert isinstance(value, tuple)

@@ -1,4 +1,4 @@
-"""The commands about sorted sets: replies, errors and events, in one page and in a tree of small ones."""
+"""The sorted set commands: replies, errors and events, on a single page and on a tree of small pages."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ NOT_RANGE = "ERR min or max is not a float"
 NOT_NAMES = "ERR min or max not valid string range item"
 NOT_POSITIVE = "ERR value is out of range, must be positive"
 NO_LIMIT = "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX"
-NOT_TOGETHER = "ERR GT, LT, and/or NX options at the same time are not compatible"
+INCOMPATIBLE = "ERR GT, LT, and/or NX options at the same time are not compatible"
 SINGLE = "ERR INCR option supports a single increment-element pair"
 ABC = ("ZADD k 1 a 2 b 3 c", 3)
 NAMES = ("ZADD n 0 a 0 ab 0 b 0 c 0 d", 5)
@@ -44,7 +44,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("ZMSCORE k a none d", [1.0, None, 0.0]), ("ZCARD k", 4), ("ZSCORE k none", None), ("ZSCORE none a", None),
         ("ZMSCORE none a b", [None, None]), ("ZCARD none", 0),
     ],
-    "what scores can be": [
+    "valid and invalid scores": [
         ("ZADD k inf a -Infinity b 0x10 c .5 d 1e3 e -0 f", 6),
         ("ZMSCORE k a b c d e", [inf, -inf, 16.0, 0.5, 1000.0]), ("ZADD k nan a", NOT_FLOAT),
         ("ZADD k 1 a x b", NOT_FLOAT), ("ZADD k 1e999 a", NOT_FLOAT), ("ZADD k 1_0 a", NOT_FLOAT), ("ZCARD k", 6),
@@ -60,10 +60,10 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("ZINCRBY k inf b", inf), ("ZINCRBY k -inf b", "ERR resulting score is not a number (NaN)"),
         ("ZINCRBY k x b", NOT_FLOAT), ("ZMSCORE k a b", [2.5, inf]),
     ],
-    "zadd refuses": [
-        ("ZADD k 1 a 2", SYNTAX), ("ZADD k NX XX CH", SYNTAX), ("ZADD k GT LT 1 a", NOT_TOGETHER),
+    "zadd errors": [
+        ("ZADD k 1 a 2", SYNTAX), ("ZADD k NX XX CH", SYNTAX), ("ZADD k GT LT 1 a", INCOMPATIBLE),
         ("ZADD k NX XX 1 a", "ERR XX and NX options at the same time are not compatible"),
-        ("ZADD k NX GT 1 a", NOT_TOGETHER), ("ZADD k INCR 1 a 2 b", SINGLE), ("EXISTS k", 0),
+        ("ZADD k NX GT 1 a", INCOMPATIBLE), ("ZADD k INCR 1 a 2 b", SINGLE), ("EXISTS k", 0),
     ],
     "zrem": [ABC, ("ZREM k a none a", 1), ("ZREM k none", 0), ("ZREM none a", 0), ("ZREM k b c", 2), ("EXISTS k", 0)],
     "ranks": [
@@ -144,7 +144,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("ZDIFF 1 set WITHSCORES", Pairs([(b"a", 1.0), (b"x", 1.0)])), ("ZDIFFSTORE k 2 k l", 2), ("ZCARD k", 2),
         ("ZDIFFSTORE k 2 k k", 0), ("EXISTS k", 0),
     ],
-    "what several sorted sets are not asked": [
+    "set operation errors": [
         ("ZUNION 0 k", "ERR at least 1 input key is needed for 'zunion' command"), ("ZUNION x k", NOT_INTEGER),
         ("ZINTERSTORE to 0 k", "ERR at least 1 input key is needed for 'zinterstore' command"),
         ("ZUNION 2 k", SYNTAX), ("ZUNION 1 other x", WRONG_TYPE), ("ZUNION 1 k WEIGHTS", SYNTAX),
@@ -152,7 +152,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("ZDIFF 1 k WEIGHTS 1", SYNTAX), ("ZDIFF 1 k AGGREGATE SUM", SYNTAX), ("ZUNIONSTORE to 1 k WITHSCORES", SYNTAX),
         ("ZINTERCARD 1 k WITHSCORES", SYNTAX), ("ZINTERCARD 1 k LIMIT -1", "ERR LIMIT can't be negative"),
     ],
-    "random members, and walks": [
+    "random members and scans": [
         ("ZADD k -2.5 a", 1), ("ZRANDMEMBER k", b"a"), ("ZRANDMEMBER k -2", [b"a", b"a"]), ("ZRANDMEMBER none", None),
         ("ZRANDMEMBER k 5 WITHSCORES", Pairs([(b"a", -2.5)])), ("ZRANDMEMBER k 1 WITHVALUES", SYNTAX),
         ("ZSCAN k 0", [b"0", [b"a", b"-2.5"]]), ("ZADD k inf a", 0),
@@ -184,7 +184,7 @@ def test_sorted_set_commands(shard: OneShard, title: str) -> None:
             assert (reply.text if isinstance(reply, RespError) else reply) == expected, line
 
 
-def test_members_of_sets_have_numbers_for_scores(shard: OneShard) -> None:
+def test_members_of_plain_sets_have_float_scores(shard: OneShard) -> None:
     shard("SADD set a")
     for name in ("ZUNION", "ZINTER", "ZDIFF"):
         assert type(shard(f"{name} 1 set WITHSCORES").words[1]) is float, name  # `True` is equal to 1.0

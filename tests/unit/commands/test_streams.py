@@ -20,7 +20,7 @@ def entry(text: str, value: bytes = b"1") -> list[Any]:
 
 
 def read(*ids: str, idle: tuple[int, ...] = ()) -> PairMap:
-    """What XREADGROUP answers, with CLAIM also for how long each entry was `idle` and how often it was delivered."""
+    """Builds an XREADGROUP reply. With CLAIM, each entry also has its `idle` time and delivery count."""
     return PairMap([(b"s", [[*entry(text), *idle] for text in ids])])
 
 
@@ -69,7 +69,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("XREADGROUP GROUP g a STREAMS s 0", PairMap([(b"s", [entry("2-0")])])),
         ("XGROUP DELCONSUMER s g a", 1), ("XGROUP DESTROY s g", 1), ("XGROUP DESTROY s g", 0),
     ],
-    "removing what groups have pending": [
+    "deleting pending entries": [
         *THREE_READ, ("XDELEX s IDS 1 1", [1]),
         ("XPENDING s g - + 9 a", [[b"%d-0" % i, b"a", 0, 1] for i in (1, 2, 3)]),
         ("XDELEX s DELREF IDS 3 1 2 9", [-1, 1, -1]), ("XPENDING s g - + 9", [[b"3-0", b"a", 0, 1]]),
@@ -86,14 +86,14 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("XACKDEL s g DELREF IDS 1 3", [1]), ("XPENDING s h - + 9", []), ("XRANGE s - +", [entry("4-0")]),
         ("XACKDEL s none IDS 1 4", [-1]), ("XACKDEL none g IDS 1 4", [-1]),
     ],
-    "trimming what groups have pending": [
+    "trimming pending entries": [
         *THREE_READ, ("XACK s g 2", 1), ("XTRIM s MAXLEN 1 ACKED", 1), ("XTRIM s MINID 9 ACKED", 0),
         ("XRANGE s - +", [entry("1-0"), entry("3-0"), entry("4-0")]), ("XTRIM s DELREF MAXLEN 2", 1),
         ("XPENDING s g - + 9", [[b"3-0", b"a", 0, 1]]), ("XADD s DELREF MAXLEN 1 5 f 1", b"5-0"),
         ("XPENDING s g - + 9", []), ("XADD s ACKED KEEPREF 6 f 1", INVALID_ID),
         ("XTRIM s MAXLEN 1 ACKED DELREF", "ERR syntax error"),
     ],
-    "reading what is pending for long": [
+    "claiming idle entries": [
         *THREE_READ, (f"{READ_AS_B} CLAIM 0 COUNT 2 STREAMS s >", read("1-0", "2-0", idle=(0, 1))),
         (f"{READ_AS_B} CLAIM 9 STREAMS s >", read("4-0", idle=(0, 0))),
         (f"{READ_AS_B} CLAIM 9 STREAMS s >", NULL_ARRAY),
@@ -102,7 +102,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("XREAD CLAIM 0 STREAMS s 0",
          "ERR The CLAIM option is only supported by XREADGROUP. You called XREAD instead."),
     ],
-    "giving back": [
+    "releasing pending entries": [
         *THREE_READ, ("XNACK s g SILENT IDS 1 1", 1), ("XNACK s g FAIL IDS 2 2 4", 1), ("XNACK s g FATAL IDS 1 3", 1),
         ("XPENDING s g - + 9", [[b"1-0", b"", -1, 0], [b"2-0", b"", -1, 1], [b"3-0", b"", -1, 2**63 - 1]]),
         ("XPENDING s g", [3, b"1-0", b"3-0", []]), ("XNACK s g FAIL IDS 1 4 FORCE RETRYCOUNT 7", 1),
@@ -122,7 +122,7 @@ def test_replies(shard: OneShard, name: str) -> None:
         assert (reply.text if isinstance(reply, RespError) else reply) == expected, line
 
 
-def test_the_time_of_what_is_pending(shard: OneShard) -> None:
+def test_idle_times_of_pending_entries(shard: OneShard) -> None:
     for line in ("XGROUP CREATE s g 0 MKSTREAM", "XADD s 1 f 1", READ):
         shard(line)
     shard.db.now_ms += 500
@@ -133,7 +133,7 @@ def test_the_time_of_what_is_pending(shard: OneShard) -> None:
     assert shard("XPENDING s g - + 9") == [[b"1-0", b"b", 0, 2]]
 
 
-def test_what_watchers_hear(shard: OneShard) -> None:
+def test_keyspace_events(shard: OneShard) -> None:
     observer = shard.db.observer = Observer()
     observer.wanted = STREAM
     for line in ("XADD s 1 f 1", "XADD s MAXLEN 1 2 f 1", "XGROUP CREATE s g 0", READ, "XDEL s 2", "XSETID s 9"):

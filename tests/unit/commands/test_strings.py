@@ -1,4 +1,4 @@
-"""Each string command: its replies, its effect on value and expiry, and every error it knows."""
+"""The string commands: replies, effects on value and expiry, and every error."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("SET k 1 XX", None), ("GET k", None), ("SET k 1 NX", OK), ("SET k 2 NX", None), ("SET k 3 XX", OK),
         ("GET k", b"3"),
     ],
-    "set get returns the old value and may be joined by nx and xx": [
+    "set get returns the old value and combines with nx and xx": [
         ("SET k 1 GET", None), ("SET k 2 GET", b"1"), ("SET k 3 NX GET", b"2"), ("GET k", b"2"),
         ("SET k 4 GET XX", b"2"), ("GET k", b"4"), ("SET new 1 NX GET", None), ("GET new", b"1"),
         ("SET absent 1 XX GET", None), ("EXISTS absent", 0),
@@ -60,14 +60,14 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("SET k 1", OK), ("SET k 2 PXAT 1", OK), ("GET k", None), ("SET new 1 EXAT 1", OK),
         ("DBSIZE", 1),  # the key of another type
     ],
-    "set refuses options that do not go together": [
+    "set rejects incompatible options": [
         (f"SET k v {options}", SYNTAX)
         for options in (
             "NX XX", "XX NX", "EX 1 PX 1", "PX 1 EX 1", "EX 1 KEEPTTL", "KEEPTTL EX 1", "EXAT 1 PXAT 1", "EX", "PX",
             "EXAT", "PXAT", "PERSIST", "nonsense", "GET nonsense", "EX 1 EXAT 2",
         )
     ],
-    "set refuses bad times": [
+    "set rejects invalid times": [
         ("SET k v EX abc", NOT_INTEGER), ("SET k v EX 1.5", NOT_INTEGER),
         *[
             (f"SET k v {option}", "ERR invalid expire time in 'set' command")
@@ -94,12 +94,12 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("GETSET k 1", None), ("EXPIRE k 10", 1), ("GETSET k 2", b"1"), ("TTL k", -1), ("GETSET other 1", WRONG_TYPE),
     ],
     "getdel": [("SET k 1", OK), ("GETDEL k", b"1"), ("GETDEL k", None), ("GETDEL other", WRONG_TYPE)],
-    "getex changes the expiry alone": [
+    "getex changes only the expiry": [
         ("GETEX k EX 10", None), ("SET k 1", OK), ("GETEX k", b"1"), ("TTL k", -1), ("GETEX k EX 10", b"1"),
         ("TTL k", 10), ("GETEX k", b"1"), ("TTL k", 10), ("GETEX k PERSIST", b"1"), ("TTL k", -1),
         ("GETEX k PERSIST", b"1"), ("GETEX k PXAT 1", b"1"), ("EXISTS k", 0),
     ],
-    "getex refuses": [
+    "getex errors": [
         ("SET k 1", OK), ("GETEX k KEEPTTL", SYNTAX), ("GETEX k NX", SYNTAX), ("GETEX k EX 1 PERSIST", SYNTAX),
         ("GETEX k PERSIST EX 1", SYNTAX), ("GETEX k EX", SYNTAX), ("GETEX k GET", SYNTAX),
         ("GETEX k EX 0", "ERR invalid expire time in 'getex' command"), ("GETEX k EX x", NOT_INTEGER),
@@ -114,7 +114,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("INCR k", 1), ("INCRBY k 10", 11), ("DECR k", 10), ("DECRBY k -5", 15), ("GET k", b"15"),
         ("EXPIRE k 10", 1), ("INCR k", 16), ("TTL k", 10),
     ],
-    "counters refuse": [
+    "counter errors": [
         ("INCR other", WRONG_TYPE), ("INCRBY k 1.0", NOT_INTEGER), (f"SET k {INT_MAX}", OK), ("INCR k", OVERFLOW),
         ("DECRBY k -1", OVERFLOW), (f"SET k {INT_MIN}", OK), ("DECR k", OVERFLOW), (f"INCRBY k {INT_MIN}", OVERFLOW),
         (f"DECRBY k {INT_MIN}", "ERR decrement would overflow"), (f"INCRBY k {INT_MAX}", -1),
@@ -129,7 +129,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
         ("INCRBYFLOAT k inf", "ERR increment would produce NaN or Infinity"),
         ("SET k abc", OK), ("INCRBYFLOAT k 1", NOT_FLOAT),
     ],
-    "mget answers null for what is no string": [
+    "mget returns null for other types": [
         ("MSET a 1 b 2", OK), ("MGET a none b other a", [b"1", None, b"2", None, b"1"]),
     ],
     "mset takes pairs, the last of a key wins": [

@@ -1,4 +1,4 @@
-"""The notation for the syntax of commands: what each sign of it means, and that the table keeps to it."""
+"""The syntax notation: the meaning of each symbol, and that the command table conforms to it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from respkv.commands.core.table import Spec, all_specs
 from respkv.reply import OrderedSet, Simple
 
 SPECS = [spec for each in all_specs() for spec in (each, *describe.children(each))]
-# Redis declares no arguments of these, but an arity that asks for some.
+# Redis declares no arguments for these commands, although their arity requires some.
 UNDECLARED = ("command|getkeys", "command|getkeysandflags", "debug")
 TAKE_LESS = ("geohash", "geopos", "pfmerge")  # the members or sources need not be there
 TAKE_MORE = ("psync", "quit", "replconf")  # and their arity allows what their syntax does not tell
@@ -71,8 +71,8 @@ def test_arguments_follow_each_other() -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("key]", "']' closes nothing"),
-        ("a | b", "'|' closes nothing"),
+        ("key]", "']' is unmatched"),
+        ("a | b", "'|' is unmatched"),
         ("(a: b", "'(' is not closed"),
         ("[a)", "'[' is not closed"),
         ("(a b)", "is not one argument"),
@@ -85,11 +85,11 @@ def test_arguments_follow_each_other() -> None:
         ("...", "'...' is out of place"),
         ("@7.0.0", "'@7.0.0' is out of place"),
         ("a: b", "'a:' is out of place"),
-        ("a#b", "unknown signs"),
-        ("a.b", "unknown signs"),
+        ("a#b", "invalid characters"),
+        ("a.b", "invalid characters"),
     ],
 )
-def test_what_is_not_the_notation_is_refused(text: str, message: str) -> None:
+def test_malformed_syntax_is_rejected(text: str, message: str) -> None:
     with pytest.raises(ValueError) as caught:
         parse(text)
     assert message in str(caught.value)
@@ -101,7 +101,7 @@ def test_the_example_in_the_documentation_is_right() -> None:
 
 
 def words(arguments: Sequence[Argument]) -> tuple[float, float]:
-    """How many words a client sends for `arguments`, at least and at most."""
+    """Returns the minimum and maximum number of words that a client sends for `arguments`."""
     ranges = [_words(argument) for argument in arguments]
     return sum(low for low, _ in ranges), sum(high for _, high in ranges)
 
@@ -115,7 +115,7 @@ def _words(argument: Argument) -> tuple[float, float]:
         low, high = words(argument.arguments)
     if argument.token and argument.type != "pure-token":
         low, high = low + 1, high + 1
-    # What is not optional as a whole is at least one word, even if each of its parts is.
+    # A required block takes at least one word, even if each of its parts is optional.
     return 0 if argument.is_optional else max(low, 1), inf if argument.is_multiple else high
 
 
@@ -140,7 +140,7 @@ def test_key_specs_of_arguments_are_those_of_the_command(spec: Spec) -> None:
     assert used(parse(spec.syntax)) <= set(range(len(spec.key_specs)))
 
 
-def test_docs_tell_arguments_in_the_order_of_redis() -> None:
+def test_docs_list_argument_fields_in_the_order_of_redis() -> None:
     [optional, several] = describe.arguments("[GET (op: SET@7.0.0 | key#1)]... value@-2.0.0")
     assert optional == {
         b"name": b"op",

@@ -1,4 +1,4 @@
-"""The table: names in any spelling, arity, subcommands, keys, and what COMMAND tells about them."""
+"""The command table: case-insensitive names, arity, subcommands, keys, and the replies of COMMAND."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def container() -> Iterator[None]:
     del COMMANDS[b"zztest"], COMMANDS[b"ZZTEST"]
 
 
-def refusal(*args: bytes) -> str:
+def error_of(*args: bytes) -> str:
     with pytest.raises(RespError) as caught:
         resolve(args)
     return caught.value.text
@@ -50,18 +50,18 @@ def test_a_command_is_declared_once() -> None:
 
 
 def test_arity() -> None:
-    assert refusal(b"GET") == "ERR wrong number of arguments for 'get' command"
-    assert refusal(b"gEt", b"a", b"b") == "ERR wrong number of arguments for 'get' command"
-    assert refusal(b"MSET", b"a") == "ERR wrong number of arguments for 'mset' command"
+    assert error_of(b"GET") == "ERR wrong number of arguments for 'get' command"
+    assert error_of(b"gEt", b"a", b"b") == "ERR wrong number of arguments for 'get' command"
+    assert error_of(b"MSET", b"a") == "ERR wrong number of arguments for 'mset' command"
     assert resolve([b"MSET", b"a", b"b"]).arity_ok(5)
     assert not COMMANDS[b"mset"].arity_ok(2)
 
 
 def test_unknown_commands_quote_what_was_sent_on_one_line() -> None:
-    assert refusal(b"nope") == "ERR unknown command 'nope', with args beginning with: "
-    assert refusal(b"nope", b"a", b"b c") == "ERR unknown command 'nope', with args beginning with: 'a' 'b c' "
-    assert refusal(b"no\r\npe", b"\n") == "ERR unknown command 'no  pe', with args beginning with: ' ' "
-    long = refusal(b"n" * 200, b"a" * 100, b"b" * 100, b"c")
+    assert error_of(b"nope") == "ERR unknown command 'nope', with args beginning with: "
+    assert error_of(b"nope", b"a", b"b c") == "ERR unknown command 'nope', with args beginning with: 'a' 'b c' "
+    assert error_of(b"no\r\npe", b"\n") == "ERR unknown command 'no  pe', with args beginning with: ' ' "
+    long = error_of(b"n" * 200, b"a" * 100, b"b" * 100, b"c")
     assert long == f"ERR unknown command '{'n' * 128}', with args beginning with: '{'a' * 100}' '{'b' * 25}' "
 
 
@@ -70,9 +70,9 @@ def test_subcommands() -> None:
     assert resolve([b"ZZTEST", b"list", b"x"]).name == "zztest|list"
     assert resolve([b"zztest", b"Id"]).name == "zztest|id"
     assert find(b"ZZTEST|id") is COMMANDS[b"zztest"].subcommands[b"ID"]
-    assert refusal(b"zztest") == "ERR wrong number of arguments for 'zztest' command"
-    assert refusal(b"zztest", b"id", b"x") == "ERR wrong number of arguments for 'zztest|id' command"
-    assert refusal(b"zzTest", b"Wat") == "ERR unknown subcommand 'Wat'. Try ZZTEST HELP."
+    assert error_of(b"zztest") == "ERR wrong number of arguments for 'zztest' command"
+    assert error_of(b"zztest", b"id", b"x") == "ERR wrong number of arguments for 'zztest|id' command"
+    assert error_of(b"zzTest", b"Wat") == "ERR unknown subcommand 'Wat'. Try ZZTEST HELP."
     assert [child.name for child in describe.children(COMMANDS[b"zztest"])] == ["zztest|id", "zztest|list"]
     assert "zztest" in [spec.name for spec in table.all_specs()]
 
@@ -84,7 +84,7 @@ def test_subcommands() -> None:
         (b"ZZTEST d 0 a", []), (b"ZZTEST d -1 a", []), (b"ZZTEST d x a", []), (b"ZZTEST d " + b"9" * 5000, []),
     ],
 )  # fmt: skip
-def test_keys_that_are_counted(line: bytes, keys: list[bytes]) -> None:
+def test_keys_preceded_by_their_count(line: bytes, keys: list[bytes]) -> None:
     specs = (KeySpec(1, 0, 1, ("OW", "update")), counted_keys(2, "RO access"))
 
     @command("ZZTEST", arity=-4, keys=(1, 1, 1), key_specs=specs, group="generic", since="1.0.0", summary="s")
@@ -129,7 +129,7 @@ def test_keys_at_no_fixed_position_are_found_by_the_command() -> None:
         del COMMANDS[b"zzmovable"], COMMANDS[b"ZZMOVABLE"]
 
 
-def test_docs_tell_history_and_what_is_deprecated() -> None:
+def test_docs_report_history_and_deprecation() -> None:
     @command(
         "ZZOLD",
         arity=1,
@@ -155,7 +155,7 @@ def test_docs_tell_history_and_what_is_deprecated() -> None:
     assert docs[b"history"] == OrderedSet(history)
 
 
-def test_what_has_no_order_is_told_in_sets_to_clients_of_resp3() -> None:
+def test_unordered_fields_are_resp3_sets() -> None:
     entry = encode(describe.info(COMMANDS[b"dbsize"]), 3)
     flags, categories = b"~2\r\n+readonly\r\n+fast\r\n", b"~3\r\n+@keyspace\r\n+@read\r\n+@fast\r\n"
     tips = b"~2\r\n$25\r\nrequest_policy:all_shards\r\n$23\r\nresponse_policy:agg_sum\r\n"
@@ -165,7 +165,7 @@ def test_what_has_no_order_is_told_in_sets_to_clients_of_resp3() -> None:
 
 
 @pytest.mark.usefixtures("container")
-def test_subcommands_are_told_in_an_array() -> None:
+def test_subcommands_are_reported_in_an_array() -> None:
     entry = encode(describe.info(COMMANDS[b"zztest"]), 3)
     assert b"~0\r\n~0\r\n*2\r\n*10\r\n$9\r\nzztest|id\r\n" in entry
 

@@ -1,4 +1,4 @@
-"""RENAME, COPY, RESTORE, OBJECT, MEMORY USAGE and SORT: replies, what moves with a key, errors and their order."""
+"""RENAME, COPY, RESTORE, OBJECT and MEMORY USAGE: replies, the metadata that moves with a key, and error order."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def restore(key: str, ttl: str, *options: str, payload: bytes = PAYLOAD) -> list
 
 
 SCRIPTS: dict[str, list[tuple[Any, Any]]] = {
-    "rename takes value and expiry along and replaces what was there": [
+    "rename moves value and expiry and overwrites the target": [
         ("SET a 1 EX 100", OK), ("SET b 2 EX 5", OK), ("RENAME a b", OK), ("GET b", b"1"), ("TTL b", 100),
         ("EXISTS a", 0), ("SET c 3", OK), ("RENAME c b", OK), ("TTL b", -1), ("RENAME b b", OK), ("GET b", b"3"),
         ("RENAME none b", "ERR no such key"), ("RENAME none none", "ERR no such key"),
@@ -75,7 +75,7 @@ SCRIPTS: dict[str, list[tuple[Any, Any]]] = {
         ("SET k 1", OK), (restore("k", "1", "ABSTTL", "REPLACE"), OK), ("EXISTS k", 0),
         (restore("new", "1", "ABSTTL"), OK), ("EXISTS new", 0), (restore("new", str(2**63 - 1)), OK), ("EXISTS new", 0),
     ],
-    "restore refuses in the order of redis": [
+    "restore reports errors in the order of redis": [
         ("SET k 1", OK), (restore("k", "-1", payload=b""), BUSY), (restore("k", "x", "nonsense"), SYNTAX),
         (restore("k", "-1", "REPLACE", payload=b""), BAD_TTL), (restore("k", "x", "REPLACE"), NOT_INTEGER),
         (restore("k", "0", "REPLACE", payload=b"x" * 20), CHECKSUM), (restore("k", "0", payload=b"x"), BUSY),
@@ -99,7 +99,7 @@ SCRIPTS: dict[str, list[tuple[Any, Any]]] = {
         ("MEMORY USAGE none", None), ("MEMORY USAGE none SAMPLES x", NOT_INTEGER), ("MEMORY USAGE k SAMPLES", SYNTAX),
         ("MEMORY USAGE k SAMPLES -1", SYNTAX), ("MEMORY USAGE k nonsense 1", SYNTAX),
     ],
-    "sort has nothing to sort": [
+    "sort of a missing key": [
         ("SORT none", []), ("SORT_RO none LIMIT 0 1 ASC ALPHA BY w_* GET #", []), ("SET t x", OK),
         ("SORT t", WRONG_TYPE),
         ("SORT none STORE t", 0), ("EXISTS t", 0), ("SORT none LIMIT 0 x", NOT_INTEGER), ("SORT none LIMIT 0", SYNTAX),
@@ -109,14 +109,14 @@ SCRIPTS: dict[str, list[tuple[Any, Any]]] = {
 
 
 @pytest.mark.parametrize("title", SCRIPTS)
-def test_keys_under_other_names(shard: OneShard, title: str) -> None:
+def test_rename_copy_and_restore(shard: OneShard, title: str) -> None:
     shard.put_other_type(b"other")
     for line, expected in SCRIPTS[title]:
         reply = shard(line)
         assert (reply.text if isinstance(reply, RespError) else reply) == expected, line
 
 
-def test_what_was_renamed_or_copied_expires(shard: OneShard) -> None:
+def test_renamed_and_copied_keys_keep_their_expiry(shard: OneShard) -> None:
     shard("MSET a 1 b 2")
     shard("PEXPIRE a 100")
     shard("COPY a copy")
@@ -128,7 +128,7 @@ def test_what_was_renamed_or_copied_expires(shard: OneShard) -> None:
     assert sorted(shard.db.deadlines.due(shard.db.now_ms, 10)) == [b"copy", b"name"]
 
 
-def test_fields_that_expire_are_dumped_and_restored_with_that(shard: OneShard) -> None:
+def test_dump_and_restore_preserve_field_expiries(shard: OneShard) -> None:
     shard.db.ahead_ms = 500  # the clock of the shard is ahead of Unix time
     shard("HSET k a 1 b 2 c 3")
     shard("HPEXPIRE k 1000 FIELDS 1 a")
@@ -155,8 +155,8 @@ MAKE = {
 
 @pytest.mark.parametrize("count", [1, 2000])
 @pytest.mark.parametrize("kind", MAKE)
-def test_what_is_for_all_keys_does_the_same_to_every_type(shard: OneShard, kind: str, count: int) -> None:
-    """Whether the value has one record or many."""
+def test_generic_commands_treat_every_type_alike(shard: OneShard, kind: str, count: int) -> None:
+    """The result is the same whether the value has one record or many."""
     MAKE[kind](shard, count)
     before = shard("DUMP k")
     for name, command in (
@@ -179,7 +179,7 @@ def test_what_is_for_all_keys_does_the_same_to_every_type(shard: OneShard, kind:
     assert [shard("EXISTS k"), shard("DEL twice back"), shard("DBSIZE")] == [0, 2, 0]
 
 
-def test_an_expired_key_is_no_source_and_no_obstacle(shard: OneShard) -> None:
+def test_an_expired_key_is_neither_a_source_nor_a_conflict(shard: OneShard) -> None:
     shard("SET a 1 PX 5")
     shard("SET b 2")
     shard.db.now_ms += 5
@@ -197,7 +197,7 @@ def test_encodings(shard: OneShard) -> None:
 
 @pytest.mark.parametrize("change", ["APPEND k 2", "SETRANGE k 0 2", "SETBIT k 7 0", "BITFIELD k SET u8 0 51",
                                     "BITOP OR k k"])  # fmt: skip
-def test_a_string_changed_in_place_is_raw_until_it_is_set_anew(shard: OneShard, change: str) -> None:
+def test_a_string_changed_in_place_is_raw_until_it_is_set_again(shard: OneShard, change: str) -> None:
     for anew in ("SET k 1", "INCRBY k 1", "GETSET k 1", "DEL k"):
         shard("SET k 1")
         shard(change)
@@ -251,7 +251,7 @@ def test_the_limits_of_encodings_can_be_set(shard: OneShard) -> None:
 
 
 @pytest.mark.parametrize("count", [2, 2000])
-def test_a_large_encoding_stays_when_the_reason_for_it_is_removed(shard: OneShard, count: int) -> None:
+def test_a_large_encoding_is_kept_after_the_collection_shrinks(shard: OneShard, count: int) -> None:
     shard.db.encodings = Encodings(set_items=2000)
     with shard.batch():
         shard.db.set_collection(SetValue, b"k", [b"%d" % n for n in range(count)])
@@ -264,7 +264,7 @@ def test_a_large_encoding_stays_when_the_reason_for_it_is_removed(shard: OneShar
     assert shard("OBJECT ENCODING renamed") == b"hashtable"
 
 
-def test_memory_usage_grows_with_what_a_key_takes(shard: OneShard) -> None:
+def test_memory_usage_grows_with_the_size_of_a_key(shard: OneShard) -> None:
     shard([b"SET", b"small", b"x"])
     shard([b"SET", b"large", b"x" * 10_000])
     small, large = shard("MEMORY USAGE small"), shard("MEMORY USAGE large SAMPLES 0")
@@ -273,8 +273,8 @@ def test_memory_usage_grows_with_what_a_key_takes(shard: OneShard) -> None:
     assert shard("MEMORY USAGE small") > small > len("small") + 1
 
 
-def test_memory_usage_of_collections_is_about_what_they_take(shard: OneShard) -> None:
-    """All of it with the directories and the whole keydir; what is sampled is not far from that."""
+def test_memory_usage_of_collections_is_close_to_their_actual_size(shard: OneShard) -> None:
+    """The full count includes the directories and all keydir entries, and a sampled estimate is close to it."""
     words = [b"%d" % number + b"x" * (number % 50) for number in range(20_000)]
     for kind in (HashValue, ListValue, SetValue, SortedSetValue):
         with shard.batch():
@@ -320,7 +320,7 @@ def test_restore_sets_the_idle_time(shard: OneShard) -> None:
     assert shard("OBJECT IDLETIME k") == 0
 
 
-def test_idle_times_are_never_too_long_and_take_bounded_memory(shard: OneShard) -> None:
+def test_idle_times_are_never_overestimated_and_take_bounded_memory(shard: OneShard) -> None:
     for second in range(10_000):
         shard.db.now_ms = NOW_MS + second * 1000
         shard(f"SET k{second % 5000} 1")

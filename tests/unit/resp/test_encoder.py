@@ -1,4 +1,4 @@
-"""Replies on the wire are what Redis writes, and a client library reads them back."""
+"""Replies are encoded as Redis encodes them, and a client library can decode them."""
 
 import math
 from typing import Any
@@ -88,7 +88,7 @@ def test_clients_read_resp3_types_back() -> None:
     assert str(read(encode(RespError("WRONGTYPE no"), 3))) == "WRONGTYPE no"
 
 
-def test_subclasses_are_written_as_what_they_are() -> None:
+def test_subclasses_are_encoded_like_their_base_type() -> None:
     class WrongTypeError(RespError):
         pass
 
@@ -100,13 +100,13 @@ def test_subclasses_are_written_as_what_they_are() -> None:
 
 
 @pytest.mark.parametrize("value", ["text", (1,), bytearray(b"x"), object()])
-def test_what_is_no_reply_is_refused(value: Any) -> None:
+def test_a_value_that_is_not_a_reply_is_rejected(value: Any) -> None:
     for reply in (value, [value], {b"k": value}):
         with pytest.raises(TypeError, match="not a reply"):
             encode(reply, 2)
 
 
-def test_tables_hold_what_their_index_says() -> None:
+def test_precomputed_headers_match_their_index() -> None:
     for number in (0, 1, 9, 10, 999, 1023):
         assert encoder.BULK_HEADERS[4 * number] == b"$%d\r\n" % (4 * number)
         assert encoder.ARRAY_HEADERS[number] == b"*%d\r\n" % number
@@ -147,5 +147,5 @@ def test_a_reply_with_many_items_is_encoded_in_pieces(make: Any, protocol: int) 
 
 
 @pytest.mark.parametrize("reply", [b"a", 1, OK, None, RespError("ERR no"), [b"a", b"b"], {b"a": 1}])
-def test_what_has_few_items_stays_as_it_is(reply: Any) -> None:
+def test_a_small_reply_is_returned_unchanged(reply: Any) -> None:
     assert encode_collection(reply, 2, lambda: None) is reply

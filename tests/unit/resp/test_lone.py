@@ -1,4 +1,4 @@
-"""The lone tier: exactly one short command of two to nine arguments, or None."""
+"""The shortcut parser accepts exactly one short command with two to nine arguments."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def command(count: int) -> bytes:
     return b"*%d\r\n" % count + b"".join(b"$%d\r\n%b\r\n" % (size, b"x" * size) for size in range(count))
 
 
-def test_commands_of_two_to_nine_arguments_are_taken() -> None:
+def test_commands_of_two_to_nine_arguments_are_parsed() -> None:
     for count in range(2, 10):
         assert lone_command(command(count)) == [b"x" * size for size in range(count)]
     assert lone_command(command(1)) is None
@@ -25,7 +25,7 @@ def test_commands_of_two_to_nine_arguments_are_taken() -> None:
 
 
 @pytest.mark.parametrize("whole", [GET, SET, command(4), command(9)])
-def test_anything_less_or_more_is_left_to_others(whole: bytes) -> None:
+def test_missing_or_extra_bytes_are_left_to_the_general_parser(whole: bytes) -> None:
     for end in range(len(whole)):
         assert lone_command(whole[:end]) is None
     for extra in (b"\r", b"\n", b"\r\n", b"*", whole):
@@ -49,5 +49,5 @@ def test_anything_less_or_more_is_left_to_others(whole: bytes) -> None:
         b"*2\r\n$3\r\nGET\r\n$4096\r\n" + b"k" * 4096 + b"\r\n",
     ],
 )
-def test_a_header_that_does_not_say_what_is_there_is_left_to_others(data: bytes) -> None:
+def test_a_header_that_does_not_match_its_data_is_left_to_the_general_parser(data: bytes) -> None:
     assert lone_command(data) is None

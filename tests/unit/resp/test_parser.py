@@ -1,4 +1,4 @@
-"""The parser: every input gives the same commands and the same error however it is cut into chunks."""
+"""The parser returns the same commands and errors however its input is split into chunks."""
 
 import tracemalloc
 
@@ -13,7 +13,7 @@ Outcome = tuple[list[list[bytes]], str | None]
 
 
 def run(parser: Parser | StrictParser, chunks: list[bytes]) -> Outcome:
-    """The commands that `chunks` give and the text of the error that ends them."""
+    """Returns the commands parsed from `chunks`, and the text of the error that ends them."""
     commands: list[list[bytes]] = []
     try:
         for chunk in chunks:
@@ -24,7 +24,7 @@ def run(parser: Parser | StrictParser, chunks: list[bytes]) -> Outcome:
 
 
 def cuts(data: bytes) -> list[list[bytes]]:
-    """`data` whole, byte by byte, and in every two parts."""
+    """Splits `data` as one chunk, byte by byte, and into two chunks at every position."""
     whole_and_bytes = [[data], [data[at : at + 1] for at in range(len(data))]]
     return whole_and_bytes + [[data[:at], data[at:]] for at in range(1, len(data))]
 
@@ -59,13 +59,13 @@ GOOD = [
         [[b"PING"], [b":0"], [b"_"], [b"$-1"], [b"$0"], [b"~0"], [b"%0"]],
     ),
     (b"*2\r\n$3\r\nGETXX$1\r\n**+\r\n".replace(b"**+\r\n", b"*\r\n") + PING, [[b"GET", b"*"], [b"PING"]]),
-    # The two bytes behind an argument are skipped unseen, as in Redis.
+    # As in Redis, the two bytes after an argument are skipped without a check.
     (b"*1\r\n$4\r\nPING**" + PING + b"*1\r\n$1\r\na=+", [[b"PING"], [b"PING"], [b"a"]]),
 ]
 
 
 @pytest.mark.parametrize(("data", "expected"), GOOD)
-def test_commands_come_out_the_same_in_any_chunks(data: bytes, expected: list[list[bytes]]) -> None:
+def test_commands_are_the_same_for_any_chunking(data: bytes, expected: list[list[bytes]]) -> None:
     check(data, expected)
 
 
@@ -89,7 +89,7 @@ def test_commands_come_out_the_same_in_any_chunks(data: bytes, expected: list[li
         b"\r\n",
     ],
 )
-def test_values_may_look_like_anything(value: bytes) -> None:
+def test_arguments_may_contain_protocol_bytes(value: bytes) -> None:
     commands = [[b"SET", b"key", value], [b"PING"], [value, value]]
     check(encode_commands(commands), commands)
     check(encode_commands([[value]]), [[value]])
@@ -136,7 +136,7 @@ BAD = [
 
 
 @pytest.mark.parametrize(("data", "text"), BAD)
-def test_bad_frames_end_with_the_words_of_redis(data: bytes, text: str) -> None:
+def test_malformed_frames_get_the_error_text_of_redis(data: bytes, text: str) -> None:
     check(data, [], text)
     check(PING + b"PING\r\n" + PING + data + PING, [[b"PING"]] * 3, text)
     check(encode_commands([[b"SET", b"*", b"$+=*"]]) + data, [[b"SET", b"*", b"$+=*"]], text)
@@ -176,7 +176,7 @@ def test_the_longest_inline_command_passes_in_any_chunks() -> None:
     assert run(Parser(Limits()), [line + b"x\n"])[1] == "Protocol error: too big inline request"
 
 
-def test_an_unauthenticated_client_is_held_to_tight_limits() -> None:
+def test_tighter_limits_apply_to_an_unauthenticated_client() -> None:
     ten = [b"x"] * 10
     check(encode_commands([ten]), [ten], authenticated=False)
     check(b"*11\r\n", [], "Protocol error: unauthenticated multibulk length", authenticated=False)
@@ -225,7 +225,7 @@ def test_limits_apply_at_once_when_changed() -> None:
     assert Parser(Limits(query_buffer_bytes=len(data), max_bulk_bytes=100, max_array=3)).feed(data)
 
 
-def test_an_error_stays() -> None:
+def test_a_protocol_error_is_permanent() -> None:
     parser = Parser(Limits())
     with pytest.raises(ProtocolError) as first:
         parser.feed(PING + b"*x\r\n")
@@ -273,7 +273,7 @@ def test_pending_bytes_are_those_of_the_incomplete_command() -> None:
         b"~99999\r\n" * 1000,
     ],
 )
-def test_no_memory_is_taken_for_what_is_only_announced(data: bytes) -> None:
+def test_declared_sizes_do_not_allocate_memory(data: bytes) -> None:
     for start in (b"", PING):
         for chunks in ([start + data], [start + data[:3], data[3:]]):
             tracemalloc.start()
@@ -284,7 +284,7 @@ def test_no_memory_is_taken_for_what_is_only_announced(data: bytes) -> None:
 
 
 @pytest.mark.parametrize("chunk_bytes", [65_536, 262_144])
-def test_large_values_are_put_together_with_twice_their_memory(chunk_bytes: int) -> None:
+def test_large_values_are_assembled_in_twice_their_size(chunk_bytes: int) -> None:
     size = 16 << 20
     value = bytes(size)
     data = encode_commands([[b"SET", b"k", value], [b"PING"]])
@@ -310,7 +310,7 @@ def test_a_command_of_many_arguments() -> None:
 
 @pytest.mark.parametrize("portion", [1, 2, 3, 7, 1000])
 @pytest.mark.parametrize("value_bytes", [8, 9, 100])
-def test_a_long_argument_is_gathered_from_portions_of_any_size(
+def test_a_large_argument_is_assembled_from_chunks_of_any_size(
     monkeypatch: pytest.MonkeyPatch, portion: int, value_bytes: int
 ) -> None:
     monkeypatch.setattr(strict, "LONG_BYTES", 8)
