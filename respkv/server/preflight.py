@@ -1,5 +1,6 @@
-"""What of a configuration cannot be, found before a node opens anything: where it takes the command table or a look at
-files. Addresses and ports are left to those who listen.
+"""Validates the parts of a configuration that need the command table or the file system, before a node starts.
+
+Addresses and ports are validated when the listeners bind them.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from respkv.system import threads
 
 
 def check(config: Config) -> None:
-    """Makes the node's directory, as it is to be there. Raises ConfigError."""
+    """Validates the configuration and creates the data directory. Raises ConfigError."""
     renamed(config.rename_command)
     _check_users(config)
     tls.check(config)

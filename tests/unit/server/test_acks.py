@@ -1,4 +1,4 @@
-"""WAIT's questions: who leads is found out wherever it is, and whoever is asked answers."""
+"""WAIT finds a shard's leader from any node, and a node that is not the leader answers with a hint."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from tests.unit.shard.test_handle_without_replica import NonReplica
 WANTED = 2
 
 
-class Asking:
-    """A node without a replica of the only shard; `leader` leads and answers, the others know `hint`, or are silent."""
+class Requester:
+    """A node without a replica. Its peer `leader` answers, `silent` does not, and the others respond with `hint`."""
 
     def __init__(self, leader: str, hint: Any, silent: str = "") -> None:
         self.leader = leader
         self.hint = hint
         self.silent = silent
         self.asked: list[str] = []
-        self.outside = NonReplica()
-        self.acks = Acks("x", [self.outside.proposer], self._send)
+        self.non_replica = NonReplica()
+        self.acks = Acks("x", [self.non_replica.proposer], self._send)
 
     def _send(self, peer: str, message: Any) -> bool:
-        if peer not in self.outside.links:
+        if peer not in self.non_replica.links:
             return False
         self.asked.append(peer)
         kind, shard, request, index = message
@@ -48,47 +48,47 @@ class Asking:
         return asyncio.run(scenario())
 
 
-def test_who_does_not_lead_says_who_does() -> None:
-    asking = Asking("c", ["c", 5])
-    assert asking.followers() == WANTED
-    assert asking.asked == ["a", "c"]
+def test_a_followers_hint_leads_to_the_leader() -> None:
+    requester = Requester("c", ["c", 5])
+    assert requester.followers() == WANTED
+    assert requester.asked == ["a", "c"]
 
 
-def test_where_nobody_knows_the_leader_one_after_the_other_is_asked() -> None:
-    asking = Asking("c", None)
-    assert asking.followers() == WANTED
-    assert asking.asked == ["a", "b", "c"]
+def test_without_hints_the_replicas_are_asked_in_order() -> None:
+    requester = Requester("c", None)
+    assert requester.followers() == WANTED
+    assert requester.asked == ["a", "b", "c"]
 
 
-def test_who_asks_several_times_at_once_skips_nobody() -> None:
-    asking = Asking("c", None)
+def test_concurrent_requests_skip_no_replica() -> None:
+    requester = Requester("c", None)
 
     async def scenario() -> list[int]:
         async with asyncio.timeout(20):
-            questions = [asking.acks.followers([0], WANTED, lambda: False) for _ in range(3)]
-            return await asyncio.gather(*questions)
+            requests = [requester.acks.followers([0], WANTED, lambda: False) for _ in range(3)]
+            return await asyncio.gather(*requests)
 
     assert asyncio.run(scenario()) == [WANTED] * 3
-    assert asking.asked == ["a"] * 3 + ["b"] * 3 + ["c"] * 3
+    assert requester.asked == ["a"] * 3 + ["b"] * 3 + ["c"] * 3
 
 
-def test_a_node_that_does_not_answer_or_has_no_link_is_not_asked_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_silent_or_disconnected_replica_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(acks_module, "ASK_S", 0.01)
-    asking = Asking("c", None, silent="a")
-    asking.outside.links.discard("b")
-    assert asking.followers() == WANTED
-    assert asking.asked == ["a", "c"]
+    requester = Requester("c", None, silent="a")
+    requester.non_replica.links.discard("b")
+    assert requester.followers() == WANTED
+    assert requester.asked == ["a", "c"]
 
 
-def test_a_node_that_does_not_lead_answers_with_whom_it_follows() -> None:
+def test_a_follower_responds_with_its_leader() -> None:
     sent: list[Any] = []
     follower: Any = SimpleNamespace(group=SimpleNamespace(readable=False), leader=lambda: ("b", 3))
-    holders = Acks("a", [follower], lambda peer, message: bool(sent.append((peer, message))))
-    holders.receive("x", [ACKS_ASK, 0, 5, 0])
+    acks = Acks("a", [follower], lambda peer, message: bool(sent.append((peer, message))))
+    acks.receive("x", [ACKS_ASK, 0, 5, 0])
     assert sent == [("x", (ACKS_HINT, 0, 5, ("b", 3)))]
 
 
 @pytest.mark.parametrize("hint", [["b"], ["b", 1, 2], [1, 2], "b"])
-def test_hints_of_another_shape_break_the_link(hint: Any) -> None:
+def test_a_malformed_hint_breaks_the_link(hint: Any) -> None:
     with pytest.raises(BadMessage):
         Acks("x", [NonReplica().proposer], lambda *_: True).receive("a", [ACKS_HINT, 0, 1, hint])

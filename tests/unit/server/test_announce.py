@@ -1,4 +1,4 @@
-"""Where a node tells its clients to go, by the way in which they came."""
+"""The addresses that a node advertises depend on how the client connected to it."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from respkv.server.host.endpoints import ANNOUNCE, Endpoints
 from respkv.server.session.session import Session
 
 TWO = {"cluster-nodes": "n1=10.0.0.1:7000,n2=10.0.0.2:7000", "cluster-secret": "s"}
-TWO_HERE = {"cluster-nodes": "n1=127.0.0.1:7000,n2=127.0.0.1:7001", "cluster-secret": "s"}
+TWO_LOCAL = {"cluster-nodes": "n1=127.0.0.1:7000,n2=127.0.0.1:7001", "cluster-secret": "s"}
 
 
-def client(reached: str, *, tls: bool = False) -> Session:
-    """One that has connected to the address `reached` of node n1; a path is the Unix socket."""
+def client(local_address: str, *, tls: bool = False) -> Session:
+    """Returns the session of a client that connected to n1 at `local_address`. A path means the Unix socket."""
     session = Session(cluster_view=True, user=MagicMock(), authenticated=True)
-    session.is_unix, session.is_tls = reached.startswith("/"), tls
-    session.local_address = address_of(reached if session.is_unix else (reached, 8000))
+    session.is_unix, session.is_tls = local_address.startswith("/"), tls
+    session.local_address = address_of(local_address if session.is_unix else (local_address, 8000))
     return session
 
 
 def endpoints(**flags: str) -> Endpoints:
-    """Those of node n1."""
+    """Returns the `Endpoints` of node n1 with the given options."""
     config = load(environ={}, flags={"port": "7000"} | {name.replace("_", "-"): text for name, text in flags.items()})
     found = Endpoints(Topology.from_config(config), "n1", lambda _: None)
     found.configure(config)
@@ -34,7 +34,7 @@ def endpoints(**flags: str) -> Endpoints:
 
 
 @pytest.mark.parametrize(
-    ("bind", "reached", "told"),
+    ("bind", "local_address", "advertised"),
     [
         ("127.0.0.1", "127.0.0.1", "127.0.0.1"),
         ("0.0.0.0", "127.0.0.1", "127.0.0.1"),
@@ -51,37 +51,39 @@ def endpoints(**flags: str) -> Endpoints:
         ("0.0.0.0", "/run/respkv.sock", "127.0.0.1"),
     ],
 )
-def test_clients_of_a_single_node_are_told_the_address_by_which_they_came(bind: str, reached: str, told: str) -> None:
-    endpoint = endpoints(bind=bind).of("n1", client(reached))
-    assert (endpoint.ip, endpoint.port, endpoint.preferred) == (told, 8000, told)
+def test_a_single_node_advertises_the_address_that_the_client_used(
+    bind: str, local_address: str, advertised: str
+) -> None:
+    endpoint = endpoints(bind=bind).of("n1", client(local_address))
+    assert (endpoint.ip, endpoint.port, endpoint.preferred) == (advertised, 8000, advertised)
 
 
 @pytest.mark.parametrize(
-    ("nodes", "reached", "told"),
+    ("nodes", "local_address", "advertised"),
     [
         (TWO, "10.0.0.1", ["10.0.0.1", "10.0.0.2"]),
-        (TWO, "127.0.0.1", ["10.0.0.1", "10.0.0.2"]),  # as all nodes say
-        (TWO_HERE, "10.0.0.1", ["10.0.0.1", "10.0.0.1"]),
-        (TWO_HERE, "127.0.0.1", ["127.0.0.1", "127.0.0.1"]),
-        (TWO_HERE, "::1", ["::1", "::1"]),
+        (TWO, "127.0.0.1", ["10.0.0.1", "10.0.0.2"]),  # the same on every node
+        (TWO_LOCAL, "10.0.0.1", ["10.0.0.1", "10.0.0.1"]),
+        (TWO_LOCAL, "127.0.0.1", ["127.0.0.1", "127.0.0.1"]),
+        (TWO_LOCAL, "::1", ["::1", "::1"]),
         (TWO | {"cluster-nodes": "n1=localhost:7000,n2=localhost:7001"}, "10.0.0.1", ["10.0.0.1", "10.0.0.1"]),
         (TWO | {"cluster-nodes": "n1=localhost:7000,n2=localhost:7001"}, "127.0.0.1", ["localhost", "localhost"]),
         (TWO | {"cluster-nodes": "n1=one.test:7000,n2=127.0.0.2:7000"}, "127.0.0.1", ["one.test", "127.0.0.2"]),
     ],
 )
-def test_of_several_nodes_only_those_on_this_machine_are_where_the_client_came(
-    nodes: dict[str, str], reached: str, told: list[str]
+def test_only_nodes_on_this_machine_are_advertised_at_the_address_that_the_client_used(
+    nodes: dict[str, str], local_address: str, advertised: list[str]
 ) -> None:
     known = endpoints(bind="0.0.0.0", **nodes)
-    assert [known.of(name, client(reached)).ip for name in ("n1", "n2")] == told
+    assert [known.of(name, client(local_address)).ip for name in ("n1", "n2")] == advertised
 
 
-def test_the_host_that_the_configuration_gives_a_single_node_is_told() -> None:
+def test_a_single_node_advertises_its_configured_host() -> None:
     known = endpoints(bind="0.0.0.0", cluster_nodes="n1=192.0.2.1:7000")
     assert known.of("n1", client("10.0.0.1")).ip == "192.0.2.1"
 
 
-def test_what_a_node_announces_comes_before_how_the_client_came() -> None:
+def test_an_announced_address_overrides_the_address_that_the_client_used() -> None:
     known = endpoints(bind="0.0.0.0", cluster_announce_ip="192.0.2.1", cluster_announce_port="77")
     endpoint = known.of("n1", client("10.0.0.1"))
     assert (endpoint.ip, endpoint.port) == ("192.0.2.1", 77)
@@ -95,11 +97,11 @@ def test_what_a_node_announces_comes_before_how_the_client_came() -> None:
     [("0", (8000, 8000, 0), (8000, 8000, 0)), ("8500", (8000, 8000, 8500), (8500, 8000, 8500)),
      ("8000", (8000, 0, 8000), (8000, 0, 8000))],
 )  # fmt: skip
-def test_who_speaks_tls_is_told_the_port_of_tls_in_both_views(
+def test_a_tls_client_is_given_the_tls_port(
     tls_cluster_port: str, plain: tuple[int, ...], secure: tuple[int, ...]
 ) -> None:
     files: dict[str, Any] = {"tls_cert_file": "c", "tls_key_file": "k", "tls_ca_cert_file": "a"}
     known = endpoints(tls_port="7001", tls_cluster_port=tls_cluster_port, **files)
-    for speaks_tls, ports in ((False, plain), (True, secure)):
-        found = known.of("n1", client("127.0.0.1", tls=speaks_tls))
+    for uses_tls, ports in ((False, plain), (True, secure)):
+        found = known.of("n1", client("127.0.0.1", tls=uses_tls))
         assert (found.port, found.plain_port, found.tls_port) == ports

@@ -1,4 +1,4 @@
-"""Writes are refused before the disk is full, and those that make room last."""
+"""Writes are refused before the disk is full. Commands that free space are refused last."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ HEADROOM = 256 << 20
 
 
 class Shard:
-    """What a proposer is told."""
+    """A fake shard handle that records the admission limits it is given."""
 
     def __init__(self) -> None:
-        self.told: list[Any] = []
+        self.refusals: list[Any] = []
         self.machine = None
 
     def refuse(self, resource: str, refusal: Any) -> None:
         assert resource == "disk"
-        self.told.append(refusal)
+        self.refusals.append(refusal)
 
 
-class Filling(Disk):
+class FakeDisk(Disk):
     free = 0
 
     def free_bytes(self, directory: Path) -> int:
@@ -41,7 +41,7 @@ class Filling(Disk):
 
 
 @pytest.mark.parametrize(
-    ("free_mb", "taken", "refused"),
+    ("free_mb", "admitted", "refused"),
     [
         (256, "SET RENAME DEL", ""),
         (255, "EXPIRE RENAME RENAMENX DEL GET", "SET INCR APPEND COPY MSET RESTORE SETRANGE"),
@@ -49,35 +49,33 @@ class Filling(Disk):
         (63, "GET DBSIZE", "SET EXPIRE DEL UNLINK GETDEL FLUSHALL FLUSHDB"),
     ],
 )
-def test_the_fuller_the_disk_the_less_is_taken_and_what_removes_the_longest(
-    free_mb: int, taken: str, refused: str
-) -> None:
+def test_fewer_commands_are_admitted_as_the_disk_fills(free_mb: int, admitted: str, refused: str) -> None:
     refusal = refusal_at(free_mb << 20, HEADROOM)
 
     def is_refused(name: str) -> bool:
         return refusal is not None and COMMANDS[name.encode()].growth >= refusal.least
 
-    assert [name for name in taken.split() if is_refused(name)] == []
+    assert [name for name in admitted.split() if is_refused(name)] == []
     assert [name for name in refused.split() if not is_refused(name)] == []
 
 
-def test_what_redis_takes_when_memory_is_full_adds_nothing() -> None:
-    """Its flag and our growth say the same, for every command."""
+def test_growth_agrees_with_the_command_flags() -> None:
+    """Redis's `denyoom` flag and our `growth` must agree for every command."""
     for spec in all_specs():
         assert ("denyoom" in spec.flags) is (spec.growth is Growth.ADDS), spec.name
-        if spec.group != "scripting":  # what a script runs is looked at
+        if spec.group != "scripting":  # a script's calls are checked individually
             assert spec.is_write is (spec.growth > Growth.NONE), spec.name
 
 
-COMMANDS_ON_A_LONG_VALUE = (
+COMMANDS_ON_A_LARGE_VALUE = (
     "DEL k", "UNLINK k", "GETDEL k", "FLUSHALL", "FLUSHDB", "EXPIRE k 9", "PEXPIRE k 9", "EXPIREAT k 9999999999",
     "PEXPIREAT k 9999999999999", "PERSIST k", "GETEX k EX 9", "RENAME k l", "RENAMENX k l", "MOVE k 1", "SWAPDB 0 1",
     "DELEX k",
 )  # fmt: skip
 
 
-@pytest.mark.parametrize("line", COMMANDS_ON_A_LONG_VALUE)
-def test_what_is_said_to_write_few_bytes_does_so_however_long_the_value_is(tmp_path: Path, line: str) -> None:
+@pytest.mark.parametrize("line", COMMANDS_ON_A_LARGE_VALUE)
+def test_declared_growth_matches_the_bytes_written_for_a_large_value(tmp_path: Path, line: str) -> None:
     shard = OneShard(tmp_path)
     shard([b"SET", b"k", bytes(1 << 20), b"EX", b"5"])
     before = shard.engine.written_bytes
@@ -86,7 +84,7 @@ def test_what_is_said_to_write_few_bytes_does_so_however_long_the_value_is(tmp_p
     assert 50 < written < 150 if COMMANDS[name.encode()].growth is Growth.FEW_BYTES else written > 1 << 20
 
 
-# On `h`, `l`, `s`, `x` and `z`, by type.
+# The keys `h`, `l`, `s`, `x` and `z` hold a hash, a list, a set, a stream and a sorted set.
 COMMANDS_ON_A_LARGE_COLLECTION = (
     "HDEL h 77", "HGETDEL h FIELDS 1 77", "HEXPIRE h 9 FIELDS 1 77", "HPEXPIRE h 9 FIELDS 1 77",
     "HEXPIREAT h 9999999999 FIELDS 1 77", "HPEXPIREAT h 9999999999999 FIELDS 1 77", "HPERSIST h FIELDS 1 77",
@@ -117,37 +115,33 @@ def collections(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OneShard]:
 
 
 @pytest.mark.parametrize("line", COMMANDS_ON_A_LARGE_COLLECTION)
-def test_what_takes_something_from_a_collection_writes_few_bytes_however_large_it_is(
-    collections: OneShard, line: str
-) -> None:
+def test_removing_from_a_large_collection_writes_few_bytes(collections: OneShard, line: str) -> None:
     before = collections.engine.written_bytes
     assert not isinstance(collections(line), RespError)
     assert collections.engine.written_bytes - before < 500
 
 
-def test_every_command_that_adds_nothing_is_among_those() -> None:
+def test_these_tests_cover_every_write_that_adds_no_data() -> None:
     few = {spec.name for spec in all_specs() if spec.kind == "data" and 0 < spec.growth < Growth.ADDS}
-    lines = COMMANDS_ON_A_LONG_VALUE + COMMANDS_ON_A_LARGE_COLLECTION
+    lines = COMMANDS_ON_A_LARGE_VALUE + COMMANDS_ON_A_LARGE_COLLECTION
     assert few - {"delifeq"} == {line.partition(" ")[0].lower() for line in lines}
 
 
-def test_it_is_told_once_that_the_disk_is_nearly_full_and_once_that_there_is_room(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    shard, disk = Shard(), Filling()
+def test_low_space_and_recovery_are_each_logged_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    shard, disk = Shard(), FakeDisk()
     shards: Any = [shard, shard]
     headroom = Headroom(Live(Config(dir=tmp_path, disk_headroom_bytes=HEADROOM)), disk, shards)
     for free_mb in (300, 200, 100, 10, 100, 300):
         disk.free = free_mb << 20
         headroom.look()
-    least = [None if refusal is None else refusal.least for refusal in shard.told[::2]]
+    least = [None if refusal is None else refusal.least for refusal in shard.refusals[::2]]
     assert least == [None, Growth.ADDS, Growth.REWRITES, Growth.FEW_BYTES, Growth.REWRITES, None]
     lines = capsys.readouterr().out
     assert lines.count("disk_nearly_full") == lines.count("disk_has_room_again") == 1
 
 
-class Log:
-    """A shard's log as far as it reclaims room."""
+class FakeEngine:
+    """A fake storage engine that records requests to reclaim space."""
 
     def __init__(self) -> None:
         self.reclaiming = False
@@ -157,35 +151,35 @@ class Log:
         self.reclaiming = True
 
 
-def test_logs_reclaim_room_one_after_the_other_as_long_as_there_is_too_little(tmp_path: Path) -> None:
+def test_engines_reclaim_space_one_at_a_time_while_space_is_low(tmp_path: Path) -> None:
     shards: Any = [Shard() for _ in range(4)]
-    logs = [Log() for _ in range(3)]
-    for shard, log in zip(shards, logs, strict=False):  # there is no replica of the last one here
-        shard.machine = SimpleNamespace(engine=log)
-    disk = Filling()
+    engines = [FakeEngine() for _ in range(3)]
+    for shard, engine in zip(shards, engines, strict=False):  # this node has no replica of the last shard
+        shard.machine = SimpleNamespace(engine=engine)
+    disk = FakeDisk()
     disk.free = HEADROOM
     headroom = Headroom(Live(Config(dir=tmp_path, disk_headroom_bytes=HEADROOM)), disk, shards)
     headroom.look()
-    assert not any(log.reclaiming for log in logs)
-    assert {log.reserve_bytes for log in logs} == {HEADROOM // 4}
+    assert not any(engine.reclaiming for engine in engines)
+    assert {engine.reserve_bytes for engine in engines} == {HEADROOM // 4}
     disk.free -= 1
-    told = []
+    order = []
     for _ in range(6):
         headroom.look()
         headroom.look()
-        (at,) = [at for at, log in enumerate(logs) if log.reclaiming]
-        logs[at].reclaiming = False
-        told.append(at)
-    assert sorted(told[:3]) == [0, 1, 2]
-    assert told[3:] == told[:3]
+        (at,) = [at for at, engine in enumerate(engines) if engine.reclaiming]
+        engines[at].reclaiming = False
+        order.append(at)
+    assert sorted(order[:3]) == [0, 1, 2]
+    assert order[3:] == order[:3]
 
 
-def test_a_disk_that_does_not_tell_its_room_for_a_moment_ends_nothing_and_is_told_once(
+def test_a_failed_free_space_query_changes_nothing_and_is_logged_once(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    proposer: Any = SimpleNamespace(refusal="as it was")
+    proposer: Any = SimpleNamespace(refusal="unchanged")
     headroom = Headroom(Live(Config(dir=tmp_path / "moved")), Disk(), [proposer])
     for _ in range(3):
         headroom.look()
-    assert proposer.refusal == "as it was"
+    assert proposer.refusal == "unchanged"
     assert capsys.readouterr().out.count("disk_usage_unknown") == 1

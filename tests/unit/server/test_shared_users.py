@@ -1,4 +1,4 @@
-"""The record of users on its way between nodes: who takes what from whom, and when a change is answered."""
+"""Replication of the ACL users record: which version a node adopts, and when a change is acknowledged."""
 
 from __future__ import annotations
 
@@ -26,25 +26,25 @@ BOB = b"user bob off resetchannels -@all\n"
 
 
 class Shard:
-    """Shard 0, wherever it is: takes proposals one at a time, as its log would."""
+    """A fake shard 0 that applies proposals one at a time, as its log would."""
 
     def __init__(self) -> None:
         self.record = SystemRecord(0, b"")
         self.refusal: Refusal | None = None
         self.timeout_s = 5.0
-        self.faster: list[bytes] = []
-        """What others change just before the next proposals."""
+        self.competing: list[bytes] = []
+        """The records that other nodes write just before each of the next proposals."""
 
-    def write(self, part: Any, token: int, args: list[bytes]) -> None:
-        if self.faster:
-            self.record = SystemRecord(self.record.version + 1, self.faster.pop(0))
+    def write(self, caller: Any, token: int, args: list[bytes]) -> None:
+        if self.competing:
+            self.record = SystemRecord(self.record.version + 1, self.competing.pop(0))
         _, _, known, version, content = args
         reply: Reply = [*self.record]
         if int(known) == self.record.version:
             self.record = SystemRecord(int(version), content)
             reply = self.record.version
-        asyncio.get_running_loop().call_soon(part.put, token, reply)
-        asyncio.get_running_loop().call_soon(part.done)
+        asyncio.get_running_loop().call_soon(caller.put, token, reply)
+        asyncio.get_running_loop().call_soon(caller.done)
 
 
 class OneWorker:
@@ -80,24 +80,24 @@ class Node:
         return answers
 
 
-async def turns(count: int = 20) -> None:
+async def run_loop(count: int = 20) -> None:
     for _ in range(count):
         await asyncio.sleep(0)
 
 
-def test_a_change_is_answered_when_all_that_are_linked_have_it(tmp_path: Path) -> None:
+def test_a_change_is_acknowledged_when_all_connected_peers_have_it(tmp_path: Path) -> None:
     async def scenario() -> None:
         node = Node(tmp_path, Shard(), ("n2", "n3"))
         answers = node.add(b"bob")
-        await turns()
-        assert [message[:3] for _, message in node.sent if message[0] == USERS_TELL] == []  # nobody has told it yet
+        await run_loop()
+        assert [message[:3] for _, message in node.sent if message[0] == USERS_TELL] == []  # it has no record yet
         node.shared_users.receive("n2", [USERS_TELL, 0, 0, b""])
-        await turns()
+        await run_loop()
         node.shared_users.receive("n2", [USERS_HAVE, 0, 1])
-        await turns()
+        await run_loop()
         assert answers == []
         node.shared_users.receive("n3", [USERS_HAVE, 0, 1])
-        await turns()
+        await run_loop()
         assert answers == [OK]
 
     asyncio.run(scenario())
@@ -108,24 +108,24 @@ def test_a_broken_link_is_not_waited_for(tmp_path: Path) -> None:
         node = Node(tmp_path, Shard(), ("n2",))
         node.access.know()
         answers = node.add(b"bob")
-        await turns()
+        await run_loop()
         assert ("n2", [USERS_TELL, 0, 1, BOB]) in node.sent
         assert answers == []
         del node.links.links["n2"]
         node.shared_users.link_down("n2")
-        await turns()
+        await run_loop()
         assert answers == [OK]
 
     asyncio.run(scenario())
 
 
-def test_who_was_slower_begins_again_with_what_others_have_changed(tmp_path: Path) -> None:
+def test_a_change_that_loses_a_race_is_retried_on_the_newer_record(tmp_path: Path) -> None:
     async def scenario() -> None:
         shard = Shard()
-        shard.faster = [ALICE, ALICE.replace(b"alice", b"carol")]
+        shard.competing = [ALICE, ALICE.replace(b"alice", b"carol")]
         node = Node(tmp_path, shard)
         answers = node.add(b"bob")
-        await turns(40)
+        await run_loop(40)
         assert answers == [OK]
         assert shard.record.version == 3
         assert set(node.access.users) == {b"bob", b"carol", b"default"}  # `carol` replaced all of alice's record
@@ -140,113 +140,113 @@ def test_users_can_be_changed_as_long_as_keys_can_be_deleted(tmp_path: Path, lea
         shard.refusal = Refusal(error, least)
         node = Node(tmp_path, shard)
         answers = node.add(b"bob")
-        await turns()
+        await run_loop()
         is_refused = least is Growth.FEW_BYTES
         assert answers == [error if is_refused else OK]
-        assert shard.record.version == (0 if is_refused else 1)  # before it is proposed
+        assert shard.record.version == (0 if is_refused else 1)  # a refused change is never proposed
 
     asyncio.run(scenario())
 
 
-def test_the_newest_record_wins_whoever_brings_it(tmp_path: Path) -> None:
+def test_the_newest_record_wins_regardless_of_its_sender(tmp_path: Path) -> None:
     async def scenario() -> None:
         node = Node(tmp_path, Shard(), ("n2", "n3"))
         assert not node.access.known
         node.shared_users.receive("n2", [USERS_TELL, 0, 5, ALICE])
         assert node.access.known
         assert set(node.access.users) == {b"alice", b"default"}
-        await turns()
+        await run_loop()
         assert ("n3", [USERS_TELL, 0, 5, ALICE]) in node.sent
         node.sent.clear()
-        node.shared_users.receive("n3", [USERS_TELL, 0, 4, BOB])  # late: it is told what there is
+        node.shared_users.receive("n3", [USERS_TELL, 0, 4, BOB])  # outdated, so n3 is sent the newer record
         assert set(node.access.users) == {b"alice", b"default"}
         assert node.sent == [("n3", [USERS_TELL, 0, 5, ALICE])]
-        await turns()
+        await run_loop()
         node.shared_users.receive("n3", [USERS_TELL, 0, 6, BOB])
-        await turns()
+        await run_loop()
         assert ("n3", [USERS_HAVE, 0, 6]) in node.sent
 
     asyncio.run(scenario())
 
 
-def test_a_copy_is_on_the_disk_before_it_is_confirmed_and_read_at_the_next_start(tmp_path: Path) -> None:
+def test_a_copy_is_durable_before_it_is_confirmed_and_is_read_at_startup(tmp_path: Path) -> None:
     async def scenario() -> None:
         node = Node(tmp_path, Shard(), ("n2",))
         node.shared_users.receive("n2", [USERS_TELL, 0, 5, ALICE])
         assert node.sent == []
-        await turns()
+        await run_loop()
         assert node.sent == [("n2", [USERS_HAVE, 0, 5])]
-        again = Node(tmp_path, Shard())
-        assert again.access.known
-        assert again.access.record == (5, ALICE)
+        restarted = Node(tmp_path, Shard())
+        assert restarted.access.known
+        assert restarted.access.record == (5, ALICE)
         data = bytearray((tmp_path / "users").read_bytes())
         data[10] ^= 1
         (tmp_path / "users").write_bytes(data)
-        assert not Node(tmp_path, Shard()).access.known  # a damaged copy lets nobody in
+        assert not Node(tmp_path, Shard()).access.known  # a corrupt copy admits no client
 
     asyncio.run(scenario())
 
 
-def test_a_node_says_nothing_older_behind_something_newer(tmp_path: Path) -> None:
-    """A copy takes its time to be written; meanwhile somebody else may tell of what has changed since."""
+def test_a_node_never_sends_an_older_version_after_a_newer_one(tmp_path: Path) -> None:
+    """While a copy is being written, another peer may send a newer version."""
 
     async def scenario() -> None:
         node = Node(tmp_path, Shard(), ("n2", "n3"))
         node.worker.free.clear()
         node.shared_users.receive("n2", [USERS_TELL, 0, 7, ALICE])
         node.shared_users.receive("n3", [USERS_TELL, 0, 8, BOB])
-        await turns()
+        await run_loop()
         node.worker.free.set()
-        await turns()
+        await run_loop()
         assert node.sent == [("n2", [USERS_TELL, 0, 8, BOB]), ("n3", [USERS_HAVE, 0, 8])]
 
     asyncio.run(scenario())
 
 
-def test_a_change_of_its_own_is_on_the_disk_before_it_is_answered(tmp_path: Path) -> None:
+def test_a_local_change_is_durable_before_it_is_acknowledged(tmp_path: Path) -> None:
     async def scenario() -> None:
         node = Node(tmp_path, Shard())
         node.worker.free.clear()
         answers = node.add(b"bob")
-        await turns()
+        await run_loop()
         assert b"bob" in node.access.users
         assert answers == []
         node.worker.free.set()
-        await turns()
+        await run_loop()
         assert answers == [OK]
         assert Node(tmp_path, Shard()).access.record == (1, BOB)
 
     asyncio.run(scenario())
 
 
-def test_a_copy_that_could_not_be_written_is_not_confirmed_but_tried_again(tmp_path: Path) -> None:
+def test_a_failed_write_of_the_copy_is_not_confirmed_and_is_retried(tmp_path: Path) -> None:
     async def scenario() -> None:
         node = Node(tmp_path, Shard(), ("n2",))
         node.file.mkdir()
         node.shared_users.receive("n2", [USERS_TELL, 0, 5, ALICE])
-        await turns()
+        await run_loop()
         assert node.sent == []
         node.file.rmdir()
         node.shared_users.receive("n2", [USERS_TELL, 0, 5, ALICE])
-        await turns()
+        await run_loop()
         assert node.sent == [("n2", [USERS_HAVE, 0, 5])]
 
     asyncio.run(scenario())
 
 
-def test_a_copy_that_is_not_understood_lets_nobody_in(tmp_path: Path) -> None:
+def test_an_unparsable_copy_admits_no_client(tmp_path: Path) -> None:
     async def scenario() -> None:
         node = Node(tmp_path, Shard())
         node.shared_users._write_file(SystemRecord(5, b"nonsense\n"))
-        again = Node(tmp_path, Shard())
-        assert not again.access.known
-        assert again.access.record.version == 0
+        restarted = Node(tmp_path, Shard())
+        assert not restarted.access.known
+        assert restarted.access.record.version == 0
 
     asyncio.run(scenario())
 
 
-def test_what_shard_0_has_lost_is_made_again_by_the_next_change(tmp_path: Path) -> None:
-    """All nodes lost power, and writes needed not be durable: a copy of the record is, always."""
+def test_the_next_change_restores_a_record_that_shard_0_has_lost(tmp_path: Path) -> None:
+    """After a power loss, shard 0 may lack writes that were not synced, but a node's copy is always durable."""
 
     async def scenario() -> None:
         shard = Shard()
@@ -254,7 +254,7 @@ def test_what_shard_0_has_lost_is_made_again_by_the_next_change(tmp_path: Path) 
         node = Node(tmp_path, shard)
         node.shared_users.receive("n2", [USERS_TELL, 0, 9, ALICE])
         answers = node.add(b"bob")
-        await turns()
+        await run_loop()
         assert answers == [OK]
         assert shard.record == (10, ALICE + BOB)
 
@@ -262,42 +262,42 @@ def test_what_shard_0_has_lost_is_made_again_by_the_next_change(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("first", [ALICE, BOB])
-def test_of_two_records_of_the_same_version_all_take_the_same(tmp_path: Path, first: bytes) -> None:
+def test_a_tie_between_two_records_is_broken_deterministically(tmp_path: Path, first: bytes) -> None:
     async def scenario() -> None:
         second = BOB if first is ALICE else ALICE
         node = Node(tmp_path, Shard(), ("n2", "n3"))
         node.shared_users.receive("n2", [USERS_TELL, 0, 9, first])
-        await turns()
+        await run_loop()
         node.sent.clear()
         node.shared_users.receive("n3", [USERS_TELL, 0, 9, second])
-        await turns()
+        await run_loop()
         assert node.access.record == (9, BOB)
-        told = ["n3"] if first is BOB else ["n2", "n3"]  # all whose version may be the other one
-        assert node.sent == [(peer, [USERS_TELL, 0, 9, BOB]) for peer in told]
+        notified = ["n3"] if first is BOB else ["n2", "n3"]  # the peers that may hold the losing record
+        assert node.sent == [(peer, [USERS_TELL, 0, 9, BOB]) for peer in notified]
         assert Node(tmp_path, Shard()).access.record == (9, BOB)
 
     asyncio.run(scenario())
 
 
-def test_who_waits_for_a_change_when_the_node_stops_is_told_that_it_may_have_been_made(tmp_path: Path) -> None:
+def test_a_change_in_flight_at_shutdown_gets_a_timeout_error(tmp_path: Path) -> None:
     async def scenario() -> None:
         node = Node(tmp_path, Shard(), ("n2",))
         answers = node.add(b"bob")
-        await turns()
+        await run_loop()
         node.shared_users.stop()
-        await turns()
+        await run_loop()
         assert [str(answer).split()[0] for answer in answers] == ["TIMEOUT"]
 
     asyncio.run(scenario())
 
 
-def test_requirepass_counts_until_default_is_changed_by_acl(tmp_path: Path) -> None:
+def test_requirepass_applies_until_acl_changes_the_default_user(tmp_path: Path) -> None:
     async def scenario() -> None:
         node = Node(tmp_path, Shard())
         access = node.access
         access.know()
         assert node.add(b"bob") is not None
-        await turns()
+        await run_loop()
         assert b"user default" not in access.record.content
         access._live.set({"requirepass": "own"})
         assert access.users[b"default"].accepts(b"own")
@@ -318,7 +318,7 @@ def test_requirepass_counts_until_default_is_changed_by_acl(tmp_path: Path) -> N
         [USERS_HAVE, 0, 1, 2],
     ],
 )
-def test_messages_of_another_shape_break_the_link(tmp_path: Path, message: list[Any]) -> None:
+def test_a_malformed_message_breaks_the_link(tmp_path: Path, message: list[Any]) -> None:
     async def scenario() -> None:
         with pytest.raises(BadMessage):
             Node(tmp_path, Shard()).shared_users.receive("n2", message)
@@ -326,13 +326,13 @@ def test_messages_of_another_shape_break_the_link(tmp_path: Path, message: list[
     asyncio.run(scenario())
 
 
-def test_a_record_that_is_not_understood_changes_nothing(tmp_path: Path) -> None:
+def test_an_unparsable_record_changes_nothing(tmp_path: Path) -> None:
     async def scenario() -> None:
         node = Node(tmp_path, Shard(), ("n2",))
         node.shared_users.receive("n2", [USERS_TELL, 0, 5, ALICE])
         node.shared_users.receive("n2", [USERS_TELL, 0, 6, b"nonsense\n"])
         assert node.access.record.version == 5
-        # Commands of a later version are no reason: here is nothing that they could allow or forbid.
+        # Rules about commands of a later release are ignored, because they cannot allow or deny anything here.
         node.shared_users.receive("n2", [USERS_TELL, 0, 7, b"user bob on nopass resetchannels -@all +hget2 +get\n"])
         assert node.access.record.version == 7
         assert node.access.users[b"bob"].describe() == b"on nopass resetchannels -@all +get"
