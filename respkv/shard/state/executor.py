@@ -264,7 +264,7 @@ class Executor:
 
     def _call(self, db: Db, spec: Spec, args: list[bytes]) -> Reply:
         assert spec.fn is not None
-        if spec.is_write and db.is_full:
+        if spec.is_write and self._db.is_full:
             return errors.too_much_at_once(WRITTEN_BYTES_MAX)
         try:
             reply: Reply = spec.fn(db, args, self.context)
