@@ -55,8 +55,8 @@ from respkv.shard.protocol.operations import EXPIRE_OP
 from respkv.shard.state.local import LocalState
 from respkv.shard.state.machine import Machine
 
-EXPIRED_MIN = 256  # keys per active expiry operation; the limit doubles while a backlog remains,
-EXPIRED_MAX = 4096  # up to this maximum
+EXPIRED_MIN = 256  # the initial number of keys per active expiry operation
+EXPIRED_MAX = 4096  # the number doubles up to this while a backlog remains
 
 
 def _raise(error: BaseException) -> None:
@@ -110,9 +110,8 @@ class Proposer:
         self.wake = wake
         self.hooks = hooks = ServerHooks()
         self.refusal: Refusal | None = None  # the strictest of `refusals`
-        self.resource_refusal: Refusal | None = (
-            None  # ignores a busy script, because later scripts in the same run may still write
-        )
+        # Like `refusal`, but without a busy script's refusal, because later scripts in its run may still write.
+        self.resource_refusal: Refusal | None = None
         self.refusals: dict[Resource, Refusal | None] = {"disk": None, "memory": None, "shard": None}
         self.command_counts = [0, 0]  # commands of this node's clients: standalone view, cluster view
 
@@ -127,10 +126,9 @@ class Proposer:
         self.requests = ForwardServer(
             batcher, outcomes, reads, state, Responder(leadership, hooks, send), self.refusals
         )
-        self.leading = (
-            None
-            if group is None
-            else Leading(
+        self.leading: Leading | None = None
+        if group is not None:
+            self.leading = Leading(
                 group,
                 batcher,
                 outcomes,
@@ -142,7 +140,6 @@ class Proposer:
                 wake=wake,
                 set_busy=partial(self.refuse, "shard"),
             )
-        )
 
         # Bound directly, to keep a call layer off the per-command path.
         self.write, self.write_all = batcher.write, batcher.write_all
