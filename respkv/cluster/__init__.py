@@ -1,1 +1,1 @@
-"""The cluster map: which slot a key has, which shard owns a slot, which nodes hold a shard, how nodes talk."""
+"""The cluster: the mapping from keys to slots, shards and nodes, and the links between nodes."""

@@ -1,19 +1,19 @@
-"""MessagePack as nodes speak it: plain values, with extension types for the replies that have no plain counterpart.
+"""The MessagePack encoding of peer messages, with extension types for the replies that have no native equivalent.
 
-| extension | reply                    | content                              |
-| --------- | ------------------------ | ------------------------------------ |
-| 1         | `Simple`                 | the text                             |
-| 2         | `RespError`              | the text                             |
-| 3         | `Verbatim`               | three letters of format, then text   |
-| 4         | `NullArray`              | empty                                |
-| 5         | `LongBulk`               | its length (u64); the parts travel beside the message |
-| 6         | `Pairs`                  | the list of its words, encoded       |
-| 7         | `OrderedSet`             | the list of its items, encoded       |
-| 8         | `BigNumber`              | the digits                           |
-| 9         | `PairMap`                | the list of its pairs, encoded       |
-| 10        | `Decimal`                | the digits                           |
+| extension | reply        | content                                              |
+| --------- | ------------ | ---------------------------------------------------- |
+| 1         | `Simple`     | the text                                             |
+| 2         | `RespError`  | the text                                             |
+| 3         | `Verbatim`   | the three-letter format, then the text               |
+| 4         | `NullArray`  | empty                                                |
+| 5         | `LongBulk`   | its length (u64); the content is sent as raw parts   |
+| 6         | `Pairs`      | the encoded list of its elements                     |
+| 7         | `OrderedSet` | the encoded list of its items                        |
+| 8         | `BigNumber`  | the digits                                           |
+| 9         | `PairMap`    | the encoded list of its pairs                        |
+| 10        | `Decimal`    | the digits                                           |
 
-Decoding never makes anything but these and MessagePack's own types; a Python set arrives as a list.
+Decoding produces only these types and MessagePack's own. A Python set arrives as a list.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def _to_wire(value: Any) -> Any:
         return _Ext(9, encode(value.pairs))
     if isinstance(value, Decimal):
         return _Ext(10, value.text)
-    raise TypeError(f"{type(value).__name__} does not travel between nodes")
+    raise TypeError(f"{type(value).__name__} cannot be sent between nodes")
 
 
 def _from_wire(code: int, data: memoryview) -> Any:

@@ -1,14 +1,15 @@
-"""Frames between nodes: messages to bytes and back, without I/O.
+"""The framing of peer messages: encoding and incremental decoding, without I/O.
 
-| bytes | what |
-| --- | --- |
-| 4 | length of the payload, little endian; its top three bits are FRAGMENT, LAST, RAW |
-| 4 | CRC-32 of the payload |
-| ... | a MessagePack array of messages (`respkv.cluster.codec`) |
+| bytes | content                                                                             |
+| ----- | ----------------------------------------------------------------------------------- |
+| 4     | the payload's length, little endian; the top three bits are FRAGMENT, LAST and RAW  |
+| 4     | CRC-32 of the payload                                                               |
+| ...   | the payload: a MessagePack array of messages (`respkv.cluster.codec`)               |
 
-A message with `LONG_BYTES` or more travels as fragments of `FRAGMENT_BYTES`, each a frame with FRAGMENT set, the last
-with LAST. One whose last field is `Parts` carries these raw, in fragments of their own with RAW, behind those of a
-MessagePack array of its other fields; they arrive as a list of bytes, cut further, and are copied once.
+A message of `LARGE_BYTES` or more is sent as fragments of `FRAGMENT_BYTES`. Each is a frame with FRAGMENT set, and the
+last also has LAST. If a message's last field is `Parts`, its other fields are sent first as a MessagePack array, and
+the parts follow unencoded in fragments with RAW set. They arrive as a list of smaller byte strings and are copied only
+once.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ LAST = 1 << 30
 RAW = 1 << 29
 LENGTH = RAW - 1
 FRAGMENT_BYTES = 256 << 10
-LONG_BYTES = 8 << 20
+LARGE_BYTES = 8 << 20
 FRAME_BYTES_MAX = 64 << 20
 FIRST_FRAME_BYTES_MAX = 4096
 MESSAGE_BYTES_MAX = 2 << 30
@@ -36,11 +37,12 @@ Message = Any
 
 
 class BadFrame(Exception):
-    """What has come is no frame that may come; the text says why."""
+    """The received bytes are not a valid frame. The message gives the reason."""
 
 
 class Parts(list[bytes]):
-    """A long last field of a message. The receiver gets the same bytes in smaller parts; none spans two of these."""
+    """A large last field of a message. The receiver gets the same bytes in smaller parts, none of which spans two of
+    these."""
 
 
 def header(payload: bytes | memoryview, flags: int = 0) -> bytes:
@@ -51,14 +53,13 @@ def shard_of(message: Message) -> int | None:
     return message[1] if len(message) > 1 else None
 
 
-def is_long(message: Message) -> bool:
-    """Whether a message carries so many bytes that others should not wait behind it. Looks at what can be large
-    only."""
+def is_large(message: Message) -> bool:
+    """Returns whether a message is so large that others should not wait for it. Only the last field can be large."""
     content = message[-1]
     if type(content) is Parts:
         return True
     if type(content) is bytes:
-        return len(content) >= LONG_BYTES
+        return len(content) >= LARGE_BYTES
     if type(content) is not list:
         return False
     size = 0
@@ -66,11 +67,11 @@ def is_long(message: Message) -> bool:
         part = item[0] if type(item) is tuple else item
         if type(part) is bytes:
             size += len(part)
-    return size >= LONG_BYTES
+    return size >= LARGE_BYTES
 
 
 def fragments(message: Message) -> Iterator[tuple[memoryview, int]]:
-    """The fragments of one message and their flags."""
+    """Yields the fragments of one message with their flags."""
     raw = message[-1] if isinstance(message[-1], Parts) else []
     parts: list[tuple[bytes, int]] = [(encode([message[:-1] if raw else message]), FRAGMENT)]
     parts += [(part, FRAGMENT | RAW) for part in raw if part]
@@ -82,17 +83,16 @@ def fragments(message: Message) -> Iterator[tuple[memoryview, int]]:
 
 
 class FrameReader:
-    """Puts messages together from bytes as they come. `trusted`: false until the other end has named itself, which it
-    must do in a short frame.
+    """Reassembles messages from a byte stream. Call `feed`, then `next` until it returns None.
 
-    `feed` it, then call `next` until that returns None.
+    `trusted` is false until the peer has identified itself, which it must do in a small frame.
     """
 
     def __init__(self) -> None:
         self.trusted = False
-        self.frame_bytes = 0  # of what `next` returned last
+        self.frame_bytes = 0  # the size of the frame or fragmented message that `next` returned last
         self._parts: list[bytes] = []
-        self._at = 0  # in the first part
+        self._at = 0  # the read offset in the first part
         self._have = 0
         self._need = HEADER_BYTES
         self._fragments: list[bytes] = []
@@ -104,7 +104,8 @@ class FrameReader:
         self._have += len(data)
 
     def next(self) -> list[Message] | None:
-        """The messages of the next frame, or the next long one; None if more bytes are needed. Raises BadFrame."""
+        """Returns the messages of the next frame or fragment sequence, or None if more bytes are needed. Raises
+        BadFrame."""
         while self._have >= self._need:
             data, at = self._joined(), self._at
             flags = int.from_bytes(data[at : at + 4], "little")
@@ -116,7 +117,7 @@ class FrameReader:
                 break
             payload = memoryview(data)[at + HEADER_BYTES : end]
             if crc32(payload) != int.from_bytes(data[at + 4 : at + 8], "little"):
-                raise BadFrame("a frame does not check")
+                raise BadFrame("a frame has a wrong checksum")
             self._at, self._have, self._need = end, self._have - (end - at), HEADER_BYTES
             if not flags & FRAGMENT:
                 self.frame_bytes = length
@@ -124,7 +125,7 @@ class FrameReader:
             (self._raw if flags & RAW else self._fragments).append(bytes(payload))
             self._fragments_bytes += length
             if flags & LAST:
-                return self._whole()
+                return self._reassemble()
         if self._at:
             self._parts, self._at = [self._parts[0][self._at :]] if self._have else [], 0
         return None
@@ -142,9 +143,9 @@ class FrameReader:
         if length > FRAME_BYTES_MAX or (fragment and self._fragments_bytes + length > MESSAGE_BYTES_MAX):
             raise BadFrame("a message is too long")
         if flags & (LAST | RAW) and not fragment:
-            raise BadFrame("a frame has flags that do not belong together")
+            raise BadFrame("a frame has an invalid combination of flags")
 
-    def _whole(self) -> list[Message]:
+    def _reassemble(self) -> list[Message]:
         payload = memoryview(b"".join(self._fragments))
         raw, self.frame_bytes = self._raw, self._fragments_bytes
         self._fragments, self._raw, self._fragments_bytes = [], [], 0
@@ -157,7 +158,7 @@ def _messages(payload: memoryview, raw: list[bytes]) -> list[Message]:
         if raw:
             messages[0].append(raw)
     except (msgspec.DecodeError, ValueError, LookupError, AttributeError, TypeError, RecursionError) as error:
-        raise BadFrame(f"a frame is no MessagePack: {error}") from None
+        raise BadFrame(f"a frame is not valid MessagePack: {error}") from None
     if type(messages) is not list:
-        raise BadFrame("a frame is no list of messages")
+        raise BadFrame("a frame is not a list of messages")
     return messages

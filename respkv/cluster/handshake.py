@@ -1,6 +1,7 @@
-"""How two nodes prove to each other that they know the cluster's secret, before either parses what the other says.
+"""Mutual authentication of two nodes with the cluster secret, before either parses anything that the other sends.
 
-Only bytes of fixed length are exchanged until both proofs hold (HMAC-SHA-256, RFC 2104, over both nonces):
+Only fixed-length fields are exchanged until both proofs are verified. A proof is an HMAC-SHA-256 (RFC 2104) of both
+nonces.
 
 | step | from     | bytes | content                                             |
 | ---- | -------- | ----- | --------------------------------------------------- |
@@ -8,8 +9,8 @@ Only bytes of fixed length are exchanged until both proofs hold (HMAC-SHA-256, R
 | 2    | acceptor | 64    | nonce of the acceptor, proof of the acceptor        |
 | 3    | dialer   | 32    | proof of the dialer                                 |
 
-Sans-IO: bytes in, bytes out. It authenticates the ends of the connection, not the bytes that follow (their CRC only
-finds accidents): on a network that others can write to, run the peer port inside a tunnel.
+This module does no I/O. It authenticates the two ends of the connection but not the bytes that follow, whose CRC only
+detects accidental corruption. On an untrusted network, use `tls-cluster` or a tunnel for the peer port.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ PROOF_BYTES = 32
 
 
 class HandshakeError(Exception):
-    """The other end does not speak our protocol or does not know the secret."""
+    """The peer does not speak this protocol or does not know the secret."""
 
 
 class Handshake:
-    """One side of the exchange. Feed it what comes; send what `take_output` gives; it is over when `done`."""
+    """One side of the handshake. `feed` it the received bytes and send what `take_output` returns until `done`."""
 
     def __init__(self, secret: bytes, *, dialer: bool, nonce: bytes | None = None) -> None:
         self._secret = secret
@@ -41,7 +42,7 @@ class Handshake:
 
     @property
     def rest(self) -> bytes:
-        """Once `done`: the bytes received beyond the handshake."""
+        """Once `done` is true, the bytes received after the handshake."""
         return self._buffer
 
     def take_output(self) -> bytes:
@@ -49,7 +50,8 @@ class Handshake:
         return output
 
     def feed(self, data: bytes) -> None:
-        """Raises HandshakeError; the connection is then to be closed without an answer."""
+        """Processes received bytes. Raises HandshakeError, after which the connection must be closed without a
+        response."""
         self._buffer += data
         if self._dialer:
             self._feed_dialer()

@@ -1,12 +1,11 @@
-"""A link: the connection to one other node, with one frame per loop turn in each direction (`respkv.cluster.frames`).
+"""The connection to one peer, which carries one frame per loop iteration in each direction (`respkv.cluster.frames`).
 
-Out: what a turn gathers leaves as one frame. Long messages leave in fragments as the connection drains, so that
-heartbeats and what concerns other shards slip in between. A link that sends nothing, or takes nothing of what it is
-sent, for `DEAD_AFTER_S` is broken on purpose, as is one with more than `SEND_BUFFER_BYTES_MAX` to send already when
-there is more.
+Sending: the messages queued in one iteration are sent as one frame. Large messages are sent in fragments as the socket
+drains, so that heartbeats and other shards' messages can pass them. The link is closed if the peer sends nothing or
+reads nothing for `DEAD_AFTER_S`, or if more output arrives while over `SEND_BUFFER_BYTES_MAX` is already buffered.
 
-In: a peer gets `TURN_BUDGET` of a loop turn, in messages and KiB; what it has sent beyond waits for the next turn, and
-its connection is not read meanwhile. Anything that may not come breaks the link.
+Receiving: a peer may use `ITERATION_BUDGET` per loop iteration, counted in messages plus KiB. Anything beyond that
+waits for the next iteration, and the socket is not read meanwhile. Any invalid input closes the link.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from respkv.cluster.frames import (
     Message,
     fragments,
     header,
-    is_long,
+    is_large,
     shard_of,
 )
 from respkv.cluster.handshake import Handshake, HandshakeError
@@ -39,10 +38,10 @@ from respkv.net.schema import BadMessage
 log = structlog.get_logger()
 
 WRITE_BUFFER_BYTES = 1 << 20
-URGENT_KIND_MAX = 6  # Raft's own messages may overtake a long one; everything else keeps its place
+URGENT_KIND_MAX = 6  # Raft messages up to this kind may overtake a large message; all others keep their order
 DEAD_AFTER_S = 4.0
 SEND_BUFFER_BYTES_MAX = 1 << 30  # two values of the largest size
-TURN_BUDGET = 1024
+ITERATION_BUDGET = 1024
 
 
 class Counts:
@@ -91,7 +90,13 @@ class LinkOwner(Protocol):
 
 
 class Link(asyncio.Protocol):
-    """One connection to another node. `name` is None until its HELLO has come; `parting` is whether its LEAVING has."""
+    """One connection to a peer.
+
+    Attributes:
+        name: the peer's node id; None until its `HELLO` has been accepted.
+        parting: whether the peer has sent `LEAVING`.
+        out: the messages queued for the next `flush`.
+    """
 
     def __init__(self, owner: LinkOwner, dialed: str | None) -> None:
         self.name: str | None = None
@@ -107,15 +112,15 @@ class Link(asyncio.Protocol):
         self._handshake: Handshake | None = Handshake(owner.secret, dialer=dialed is not None)
         self._transport: asyncio.Transport | None = None
         self._reader = FrameReader()
-        self._messages: Iterator[Any] = iter(())  # of a frame, those that are not delivered yet
+        self._messages: Iterator[Any] = iter(())  # the undelivered messages of the current frame
         self._spent = 0
-        self._resting = False
+        self._is_throttled = False
         self._bulk: deque[tuple[memoryview, int, int | None]] = deque()  # fragment, flags, shard
         self._bulk_bytes = 0
-        self._bulk_shards: Counter[int | None] = Counter()  # messages that wait in it
+        self._bulk_shards: Counter[int | None] = Counter()  # the number of messages in `_bulk`, by shard
         self._write_blocked = False
-        self._taken_bytes = -1
-        self._taken_at = 0.0
+        self._drained_bytes = -1
+        self._drained_at = 0.0
 
     # -- asyncio.Protocol
 
@@ -127,16 +132,16 @@ class Link(asyncio.Protocol):
         self._transport.write(self._handshake.take_output())
 
     def data_received(self, data: bytes) -> None:
-        now = self._owner.loop.time()  # the same in a whole turn of the loop
+        now = self._owner.loop.time()  # constant within a loop iteration
         if now != self.heard_at:
             self.heard_at, self._spent = now, 0
         if self._handshake is not None:
-            data = self._shake(data)
+            data = self._feed_handshake(data)
             if not data:
                 return
         self._owner.counts.received_bytes += len(data)
         self._reader.feed(data)
-        if not self._resting:
+        if not self._is_throttled:
             self._read()
 
     def pause_writing(self) -> None:
@@ -151,9 +156,9 @@ class Link(asyncio.Protocol):
         self.closed.set()
         self._owner.lost(self)
 
-    # -- inside
+    # -- internals
 
-    def _shake(self, data: bytes) -> bytes:
+    def _feed_handshake(self, data: bytes) -> bytes:
         assert self._handshake is not None
         assert self._transport is not None
         try:
@@ -170,15 +175,15 @@ class Link(asyncio.Protocol):
         return rest
 
     def _read(self) -> None:
-        """Delivers what has come, as far as this turn's budget goes."""
-        self._resting = False
+        """Delivers received messages until this iteration's budget is spent."""
+        self._is_throttled = False
         try:
             while self._transport is not None and not self._transport.is_closing():
                 for message in self._messages:
                     self._deliver(message)
                     self._spent += 1
-                    if self._spent >= TURN_BUDGET:
-                        self._rest()
+                    if self._spent >= ITERATION_BUDGET:
+                        self._throttle()
                         return
                 messages = self._reader.next()
                 if messages is None:
@@ -187,25 +192,25 @@ class Link(asyncio.Protocol):
                 self._owner.counts.received += len(messages)
                 self._messages = iter(messages)
                 if self.name is None:
-                    self._greet(next(self._messages, None))
+                    self._on_hello(next(self._messages, None))
         except BadFrame as error:
             self._refuse(str(error))
         except BadMessage as error:
             self._refuse(f"a bad message: {error}")
 
-    def _rest(self) -> None:
+    def _throttle(self) -> None:
         assert self._transport is not None
-        self._resting = True
+        self._is_throttled = True
         self._transport.pause_reading()
-        self._owner.loop.call_soon(self._go_on)
+        self._owner.loop.call_soon(self._resume_reading)
 
-    def _go_on(self) -> None:
+    def _resume_reading(self) -> None:
         self._spent = 0
         self._read()
-        if not self._resting and self._transport is not None and not self._transport.is_closing():
+        if not self._is_throttled and self._transport is not None and not self._transport.is_closing():
             self._transport.resume_reading()
 
-    def _greet(self, hello: Any) -> None:
+    def _on_hello(self, hello: Any) -> None:
         if type(hello) is not list or len(hello) != 5 or hello[0] != HELLO:
             raise BadFrame("no HELLO")
         reason = self._owner.welcome(self, Hello(*hello), dialed=self._dialed)
@@ -243,24 +248,24 @@ class Link(asyncio.Protocol):
 
     def flush(self) -> None:
         messages, self.out = self.out, []
-        if not self._bulk and not any(is_long(message) for message in messages):
+        if not self._bulk and not any(is_large(message) for message in messages):
             self.send_now(messages)
             return
-        at_once, in_turn, behind = [], [], set(self._bulk_shards)
+        immediate, ordered, backlogged = [], [], set(self._bulk_shards)
         for message in messages:
-            if message[0] <= URGENT_KIND_MAX and not is_long(message):
-                at_once.append(message)
-            elif is_long(message) or shard_of(message) in behind or message[0] == LEFT:
-                behind.add(shard_of(message))
-                in_turn.append(message)
+            if message[0] <= URGENT_KIND_MAX and not is_large(message):
+                immediate.append(message)
+            elif is_large(message) or shard_of(message) in backlogged or message[0] == LEFT:
+                backlogged.add(shard_of(message))
+                ordered.append(message)
             else:
-                at_once.append(message)
-        if at_once:
-            self.send_now(at_once)
-        self._send_in_turn(in_turn)
+                immediate.append(message)
+        if immediate:
+            self.send_now(immediate)
+        self._send_in_order(ordered)
 
-    def _send_in_turn(self, messages: list[Message]) -> None:
-        """Sends messages behind the fragments that wait, the long ones in fragments themselves."""
+    def _send_in_order(self, messages: list[Message]) -> None:
+        """Queues messages after the pending fragments, splitting large ones into fragments too."""
         self._owner.counts.sent += len(messages)
         for message in messages:
             size = self._bulk_bytes
@@ -291,7 +296,7 @@ class Link(asyncio.Protocol):
         payload = encode(messages)
         if len(payload) > FRAME_BYTES_MAX:
             del payload  # the messages are encoded again, and may take hundreds of megabytes
-            self._send_in_turn(messages)
+            self._send_in_order(messages)
             return
         self._owner.counts.sent += len(messages)
         self._count_bytes(HEADER_BYTES + len(payload))
@@ -308,17 +313,17 @@ class Link(asyncio.Protocol):
 
     @property
     def waiting_bytes(self) -> int:
-        """What the peer has not taken yet."""
+        """The number of bytes buffered for the peer."""
         return self._bulk_bytes + (self._transport.get_write_buffer_size() if self._transport is not None else 0)
 
     def check(self, now: float) -> None:
-        """Breaks a link that nothing comes from, or that takes nothing of what it is sent."""
+        """Closes the link if the peer has sent nothing, or read nothing, for `DEAD_AFTER_S`."""
         waiting = self._transport.get_write_buffer_size() if self._transport is not None else 0
-        if not waiting or self.sent_bytes - waiting != self._taken_bytes:
-            self._taken_bytes, self._taken_at = self.sent_bytes - waiting, now
+        if not waiting or self.sent_bytes - waiting != self._drained_bytes:
+            self._drained_bytes, self._drained_at = self.sent_bytes - waiting, now
         if now - self.heard_at > DEAD_AFTER_S:
-            self._refuse(f"nothing was heard for {DEAD_AFTER_S} s")
-        elif now - self._taken_at > DEAD_AFTER_S:
+            self._refuse(f"the peer has sent nothing for {DEAD_AFTER_S} s")
+        elif now - self._drained_at > DEAD_AFTER_S:
             self._refuse(f"the peer has read nothing for {DEAD_AFTER_S} s")
 
     def abort(self) -> None:

@@ -1,14 +1,14 @@
-"""The links between nodes: one connection per pair of nodes for all shards (`respkv.cluster.link`).
+"""The links between nodes: one connection per pair of nodes, shared by all shards (`respkv.cluster.link`).
 
-The node that comes first in the topology dials. Both ends prove that they know the cluster's secret (`handshake`); the
-first message names the sender, its cluster and the fingerprint of its topology. At most `HANDSHAKES_MAX` connections
-may be on the way to that; the oldest of more is closed.
+The node that comes first in the topology dials. Both ends prove that they know the cluster secret (`handshake`), and
+the first message names the sender, its cluster and the fingerprint of its topology. At most `HANDSHAKES_MAX`
+connections may be in this phase; beyond that the oldest is closed.
 
 With a `Gate`, a new link is *blocked*: it carries only pings, and counts as connected once the gate unblocks it.
 
-Delivery is at most once and in order while a link lasts; a link that breaks loses what was under way, and
-`disconnected` says so. A node that stops in order asks the others first to send nothing more, and waits for what they
-had sent (`LEAVE_S` at the most), so that it can be answered.
+Delivery is at most once, and in order for the lifetime of a link. A link that breaks loses the messages in flight, and
+`disconnected` is called. A node that shuts down gracefully first asks its peers to stop sending, and waits up to
+`LEAVE_S` for their remaining messages so that it can respond to them.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from respkv.net.tls import PeerContexts
 log = structlog.get_logger()
 
 HANDSHAKE_S = 5.0
-REFUSED_TOLD_S = 1.0
-BROKEN_TOLD_S = 60.0
+REFUSED_LOG_INTERVAL_S = 1.0
+BROKEN_LOG_INTERVAL_S = 60.0
 LEAVE_S = 0.5
 HANDSHAKES_MAX = 128
 BACKLOG = 512
@@ -47,21 +47,21 @@ class Gate(Protocol):
     def link_down(self, name: str) -> None: ...
 
     def heard(self, name: str, claim: Any) -> None:
-        """Node `name` has sent a ping, with a claim or None. May raise BadMessage."""
+        """Handles a ping from node `name`; `claim` is None if it carried none. May raise BadMessage."""
 
 
 class Peers:
     """All links of this node.
 
     Args:
-        agreement: settings that all nodes must share, as text; a node with other ones is refused.
-        deliver: called as `deliver(node_id, message)` for each message received, a list that begins with an int; a
-            `BadMessage` that it raises breaks the link.
-        connected, disconnected: called with the node's id when a link is ready and when it is gone.
-        dirty: called when there is something to flush this turn.
-        tls: what links are encrypted with; None: they are not.
-        heard_time: called with a node's id and what its wall clock has just shown, in ms.
-        other_map: called with the fingerprint of another map that a node of this cluster has; it is refused.
+        agreement: the settings that all nodes must share, as text. A node with different ones is refused.
+        deliver: called as `deliver(node_id, message)` for each message received, a list that starts with an int. If it
+            raises `BadMessage`, the link is closed.
+        connected, disconnected: called with the peer's id when a link becomes ready and when it is lost.
+        dirty: called when there is output to flush in this loop iteration.
+        tls: the TLS contexts for links, or None for plain TCP.
+        heard_time: called with a peer's id and the current reading of its wall clock in milliseconds.
+        other_map: called with the fingerprint of a peer of this cluster that has another topology and is refused.
     """
 
     def __init__(
@@ -96,12 +96,12 @@ class Peers:
         self._dirty = dirty
         self._tls = tls
         self._waiting: list[Link] = []
-        self._greeting: dict[Link, asyncio.TimerHandle] = {}  # in the order of their coming
-        self._broken: dict[str | None, tuple[str, float]] = {}  # by node: why there is no link, and when that was told
-        self._refused: dict[str, tuple[float, int]] = {}  # by reason: when one was told of, and how many were not since
+        self._handshaking: dict[Link, asyncio.TimerHandle] = {}  # connections in the handshake, oldest first
+        self._broken: dict[str | None, tuple[str, float]] = {}  # by peer: the last failure and when it was logged
+        self._refused: dict[str, tuple[float, int]] = {}  # by reason: when last logged, and the count since
         self._servers: list[asyncio.Server] = []
-        self._sending: set[Link] = set()  # whose other ends may still send, though this node leaves
-        self._all_said = asyncio.Event()
+        self._sending: set[Link] = set()  # during shutdown, the links whose peers may still send
+        self._all_drained = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self, addresses: Sequence[str], port: int) -> None:
@@ -119,35 +119,37 @@ class Peers:
         return Link(self, None)
 
     async def renew(self, tls: PeerContexts | None) -> None:
-        """Links that are made from now on use other certificates."""
+        """Uses these certificates for links that are established from now on."""
         self._tls = tls
         if tls is not None:
             self._servers = await relisten(self.loop, self._accept, self._servers, BACKLOG, tls.listens)
 
     async def leave(self) -> None:
-        """Has the others send nothing more, and waits for what they had sent, but not for long."""
+        """Asks all peers to stop sending and waits up to `LEAVE_S` for their remaining messages."""
         self._sending = {link for name, link in self.links.items() if self.send(name, (LEAVING,))}
         self.flush()
         if self._sending:
-            self._all_said.clear()
+            self._all_drained.clear()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(LEAVE_S):
-                    await self._all_said.wait()
+                    await self._all_drained.wait()
         self.flush()
-        await asyncio.sleep(0)  # what was written leaves with the loop's turn
+        await asyncio.sleep(0)  # lets the event loop send what was written
 
     async def stop(self) -> None:
         for task in self._tasks:
             task.cancel()
         for server in self._servers:
             server.close()
-        for link in (*self.links.values(), *self._blocked.values(), *self._greeting):
+        for link in (*self.links.values(), *self._blocked.values(), *self._handshaking):
             link.abort()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def send(self, name: str, message: Message) -> bool:
-        """Joins this turn's frame to node `name`; False if there is no link, or that node is about to stop (the message
-        is dropped)."""
+        """Queues a message for this iteration's frame to node `name`.
+
+        Returns False and drops the message if there is no link or that node is shutting down.
+        """
         link = self.links.get(name)
         if link is None or link.parting:
             return False
@@ -158,17 +160,17 @@ class Peers:
         return True
 
     def waiting_bytes(self, name: str) -> int:
-        """What node `name` has not taken yet of what was sent in earlier turns."""
+        """Returns how many bytes from earlier loop iterations are still buffered for node `name`."""
         link = self.links.get(name)
         return 0 if link is None else link.waiting_bytes
 
     def queued(self, name: str) -> list[Message]:
-        """The messages for node `name` that this turn has gathered so far."""
+        """Returns the messages queued for node `name` in this loop iteration."""
         link = self.links.get(name)
         return [] if link is None else link.out
 
     def flush(self) -> None:
-        """Sends what this turn has gathered, one frame per peer."""
+        """Sends the messages queued in this loop iteration, one frame per peer."""
         waiting, self._waiting = self._waiting, []
         for link in waiting:
             link.flush()
@@ -176,7 +178,7 @@ class Peers:
     # -- called by the gate
 
     def present(self, name: str, claim: bytes) -> None:
-        """Sends node `name` a ping with `claim`, ahead of whatever is sent to it later."""
+        """Sends node `name` a ping with `claim` immediately, ahead of any later message."""
         link = self.links.get(name) or self._blocked[name]
         link.send_now([PingWithClaim(PING, wall_ms(), claim)])
         self.counts.sent_pings += 1
@@ -204,45 +206,48 @@ class Peers:
             self.gate.heard(link.name, claim)
 
     def admit(self, link: Link) -> None:
-        """Counts a connection whose other end has not named itself; the oldest of too many goes."""
-        if len(self._greeting) >= HANDSHAKES_MAX:
-            oldest = next(iter(self._greeting))
-            self._over(oldest)
+        """Registers a connection that has not identified itself yet, and closes the oldest if there are too many."""
+        if len(self._handshaking) >= HANDSHAKES_MAX:
+            oldest = next(iter(self._handshaking))
+            self._end_handshake(oldest)
             oldest.abort()
-        self._greeting[link] = self.loop.call_later(HANDSHAKE_S, link.abort)
+        self._handshaking[link] = self.loop.call_later(HANDSHAKE_S, link.abort)
 
-    def _over(self, link: Link) -> None:
-        timer = self._greeting.pop(link, None)
+    def _end_handshake(self, link: Link) -> None:
+        timer = self._handshaking.pop(link, None)
         if timer is not None:
             timer.cancel()
 
     def refused(self, reason: str, address: Any) -> None:
-        """Logs a stranger who was thrown out: of many with the same reason one per second, and how many others."""
+        """Logs a failed handshake, at most once per second for each reason, with the number suppressed in between."""
         now = self.loop.time()
-        told_at, untold = self._refused.get(reason, (float("-inf"), 0))
-        if now - told_at < REFUSED_TOLD_S:
-            self._refused[reason] = (told_at, untold + 1)
+        logged_at, suppressed = self._refused.get(reason, (float("-inf"), 0))
+        if now - logged_at < REFUSED_LOG_INTERVAL_S:
+            self._refused[reason] = (logged_at, suppressed + 1)
             return
-        log.warning("peer_refused", reason=reason, address=address, untold_before=untold)
+        log.warning("peer_refused", reason=reason, address=address, untold_before=suppressed)
         self._refused[reason] = (now, 0)
 
     def broken(self, peer: str | None, reason: str, *, once: bool) -> None:
-        """Logs why there is no link to node `peer`. `once`: it could not even be made. That is tried every second, and
-        the same reason told again after a minute at the earliest."""
+        """Logs why the link to `peer` failed.
+
+        `once` means that it could not be established. That is retried every second, so the same reason is logged at
+        most once a minute.
+        """
         now = self.loop.time()
-        told, told_at = self._broken.get(peer, ("", 0.0))
-        if not once or reason != told or now - told_at >= BROKEN_TOLD_S:
+        logged, logged_at = self._broken.get(peer, ("", 0.0))
+        if not once or reason != logged or now - logged_at >= BROKEN_LOG_INTERVAL_S:
             log.warning("peer_link_broken", peer=peer, reason=reason)
             self._broken[peer] = reason, now
 
     def welcome(self, link: Link, hello: Hello, *, dialed: str | None) -> str | None:
-        """Takes a link whose other end has named itself; returns why not, if not."""
+        """Accepts a link whose peer has sent `hello`. Returns the reason if it is refused, and otherwise None."""
         name, fingerprint, agreement = hello.node, hello.fingerprint, hello.agreement
         known = [node.id for node in self._topology.nodes if node.id != self._node]
         if name not in known or (dialed is not None and name != dialed):
             return f"unexpected node {name!r}"
         if hello.cluster_id != self._topology.cluster_id:
-            return f"node {name} is of another cluster"
+            return f"node {name} belongs to another cluster"
         if fingerprint != self._topology.fingerprint:
             self._other_map(fingerprint)
             here = len(self._topology.shards)
@@ -250,7 +255,7 @@ class Peers:
         if agreement != self.hello.agreement:
             own = self.hello.agreement
             return f"node {name} has {agreement!r}, this one {own!r}: all must run the same version and agree"
-        self._over(link)
+        self._end_handshake(link)
         old = self.links.get(name) or self._blocked.get(name)
         if old is not None:
             old.abort()
@@ -273,18 +278,18 @@ class Peers:
             self.gate.link_down(name)
 
     def dismiss(self, link: Link) -> None:
-        """The other end is about to stop: it gets what was sent so far."""
+        """Confirms a peer's shutdown. It receives what has been queued so far and nothing after that."""
         self.send(str(link.name), (LEFT,))
         link.parting = True
 
     def drained(self, link: Link) -> None:
-        """From the other end nothing more comes."""
+        """Notes that the peer on `link` will send nothing more."""
         self._sending.discard(link)
         if not self._sending:
-            self._all_said.set()
+            self._all_drained.set()
 
     def lost(self, link: Link) -> None:
-        self._over(link)
+        self._end_handshake(link)
         self.drained(link)
         name = link.name
         if name is not None and link in (self.links.get(name), self._blocked.get(name)):
@@ -312,7 +317,7 @@ class Peers:
             delay = min(delay * 1.5, 1.0)
 
     async def _watch(self) -> None:
-        """Keeps idle links known to be alive, and breaks those on which nothing comes any more."""
+        """Pings every link so that idle ones stay alive, and closes those that are dead."""
         while True:
             await asyncio.sleep(DEAD_AFTER_S / 4)
             for link in (*self.links.values(), *self._blocked.values()):

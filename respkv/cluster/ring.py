@@ -1,23 +1,23 @@
-"""The ring: consistent hashing of slots to shards.
+"""Consistent hashing of slots to shards.
 
-The ring is the circle of the 16384 slots. A shard places *tokens* on it, a token is the number of a slot, and a slot
-belongs to the shard whose token is next clockwise (the token's own slot included; after the last comes the first). The
-stretch of slots that ends in a token is that token's *arc*.
+The 16384 slots form a ring. A shard places *tokens* on it, each of which is a slot number. A slot belongs to the shard
+with the next token clockwise, counting a token on the slot itself and wrapping around at the end. The range of slots
+that ends at a token is that token's *arc*.
 
-What it promises, for 1 to `SHARDS_MAX` shards (tests/property/test_ring.py):
+These properties hold for 1 to `SHARDS_MAX` shards (tests/property/test_ring.py):
 
-- **Balance**: all shards own the same number of slots, give or take one.
-- **Little movement**: adding the n-th shard moves `16384 // n` slots, every one of them to the new shard. No token of
-  another shard is touched, so no slot moves between old shards.
-- **No state**: `tokens(n)` depends on n alone and is what adding shards one by one gives. Removing the youngest shard
-  is exactly the reverse of adding it.
+- **Balance**: the numbers of slots that shards own differ by at most one.
+- **Minimal movement**: adding the n-th shard moves `16384 // n` slots, all to the new shard. No token of another shard
+  changes, so no slot moves between existing shards.
+- **No state**: `tokens(n)` depends only on n and equals the result of adding shards one by one. Removing the newest
+  shard exactly reverses adding it.
 
-Tokens drawn at random (Karger et al., "Consistent Hashing and Random Trees", 1997) need thousands per shard to bring
-shares within 5 %. Here the new shard chooses its tokens by looking at the ring: it wants `16384 // n` slots and takes
-them, one at a time, always from the shard that has most left. That levels all shares. What it takes from one shard it
-cuts off the front of that shard's longest arc by placing one token there (on a second arc only if the longest is too
-short). A shard therefore keeps its tokens and loses slots only at the front of its arcs. The n-th shard places about
-n - 1 tokens, so n shards have about n * n / 2 arcs in all: 4 ranges for 3 shards, 29 for 8, 2026 for 64.
+Random tokens (Karger et al., "Consistent Hashing and Random Trees", 1997) need thousands per shard to balance within 5
+%. Here a new shard chooses its tokens from the current ring. It takes `16384 // n` slots, one at a time and always from
+the shard that has the most left, which equalizes all shares. It takes a shard's slots from the front of that shard's
+longest arc by placing one token there, and uses a second arc only if the longest is too short. A shard therefore keeps
+its tokens and loses slots only at the front of its arcs. The n-th shard places about n - 1 tokens, so n shards have
+about n * n / 2 arcs in total: 4 ranges for 3 shards, 29 for 8, and 2026 for 64.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from typing import Final
 
 from respkv.cluster.slots import SLOTS
 
-SHARDS_MAX: Final = 100  # beyond about 117, arcs become single slots, which have nothing left to give
+SHARDS_MAX: Final = 100  # beyond about 117, arcs shrink to single slots and cannot be split
 
 Tokens = tuple[int, ...]
 
 
 @cache
 def tokens(shards: int) -> tuple[Tokens, ...]:
-    """The tokens of each of `shards` shards, ascending. Raises ValueError beyond 1..`SHARDS_MAX`."""
+    """Returns the sorted tokens of each shard. Raises ValueError unless `shards` is in 1..`SHARDS_MAX`."""
     if not 1 <= shards <= SHARDS_MAX:
         raise ValueError(f"a ring has 1 to {SHARDS_MAX} shards, not {shards}")
     older = tokens(shards - 1) if shards > 1 else ()
@@ -44,7 +44,7 @@ def tokens(shards: int) -> tuple[Tokens, ...]:
 
 
 def place(ring: Sequence[Tokens]) -> Tokens:
-    """The tokens of one more shard on a ring that may be empty. Raises ValueError if the ring has no room for it."""
+    """Returns the tokens for one more shard on `ring`, which may be empty. Raises ValueError if the ring is full."""
     if not ring:
         return (SLOTS - 1,)
     new = []
@@ -53,7 +53,7 @@ def place(ring: Sequence[Tokens]) -> Tokens:
         for length, token in sorted(arcs[shard], key=lambda arc: (-arc[0], arc[1])):
             if count == 0:
                 break
-            taken = min(count, length - 1)  # the donor's token and its slot stay
+            taken = min(count, length - 1)  # the donor keeps its token and that slot
             if taken:
                 new.append((token - length + taken) % SLOTS)
             count -= taken
@@ -61,21 +61,21 @@ def place(ring: Sequence[Tokens]) -> Tokens:
 
 
 def owners(ring: Sequence[Tokens]) -> tuple[int, ...]:
-    """The shard (index into `ring`) of each slot. Raises ValueError for equal tokens, or none."""
+    """Returns each slot's shard, as an index into `ring`. Raises ValueError if tokens repeat or there are none."""
     table = [-1] * SLOTS
     for shard, arcs in enumerate(_arcs(ring)):
         for length, token in arcs:
             if length == 0:
-                raise ValueError(f"token {token} is there twice")
+                raise ValueError(f"token {token} occurs twice")
             for slot in range(token - length + 1, token + 1):
-                table[slot] = shard  # a negative slot counts from the end: the arc across slot 0
+                table[slot] = shard  # negative indexes handle the arc that wraps around slot 0
     if -1 in table:
         raise ValueError("a ring needs a token")
     return tuple(table)
 
 
 def _arcs(ring: Sequence[Tokens]) -> list[list[tuple[int, int]]]:
-    """For each shard its arcs as (length in slots, token)."""
+    """Returns each shard's arcs as (length in slots, token)."""
     marks = sorted((token, shard) for shard, own in enumerate(ring) for token in own)
     arcs: list[list[tuple[int, int]]] = [[] for _ in ring]
     previous = marks[-1][0] - SLOTS if marks else 0
@@ -86,12 +86,12 @@ def _arcs(ring: Sequence[Tokens]) -> list[list[tuple[int, int]]]:
 
 
 def _shares_to_take(arcs: list[list[tuple[int, int]]]) -> list[int]:
-    """How many slots a new shard takes from each: one at a time from the largest share, the lower shard when equal."""
+    """Returns how many slots a new shard takes from each shard: always from the largest, the lower number on a tie."""
     take = [0] * len(arcs)
     heap = [(-sum(length for length, _ in own), shard) for shard, own in enumerate(arcs)]
     heapq.heapify(heap)
     for _ in range(SLOTS // (len(arcs) + 1)):
-        while heap and -heap[0][0] <= len(arcs[heap[0][1]]):  # one slot left in each of its arcs
+        while heap and -heap[0][0] <= len(arcs[heap[0][1]]):  # each of its arcs has only one slot left
             heapq.heappop(heap)
         if not heap:
             raise ValueError("the ring has no room for another shard")

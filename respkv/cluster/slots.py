@@ -1,8 +1,8 @@
-"""From a key to its hash slot, exactly as in Redis Cluster.
+"""Maps a key to its hash slot, exactly as Redis Cluster does.
 
-A slot is the CRC16 (XMODEM: polynomial 0x1021, start 0) of the key modulo 16384. If the key holds a `{`, and at least
-one byte lies between the first `{` and the first `}` after it, only these bytes (the *hash tag*) are hashed, so that a
-client can put related keys on one shard. Source: Redis Cluster specification, "Hash tags".
+The slot is the CRC16 (XMODEM: polynomial 0x1021, initial value 0) of the key modulo 16384. If at least one byte lies
+between the key's first `{` and the first `}` after it, only those bytes (the *hash tag*) are hashed, which lets a
+client put related keys on one shard. Source: Redis Cluster specification, "Hash tags".
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ OPEN: Final = ord("{")
 
 
 def slot_of(key: bytes) -> int:
-    """The slot 0..16383 of `key`."""
-    if OPEN in key:  # searching an int is more than twice as fast as searching bytes of length 1
+    """Returns the slot of `key`, from 0 to 16383."""
+    if OPEN in key:  # searching for an int is more than twice as fast as searching for one-byte bytes
         start = key.index(b"{") + 1
         end = key.find(b"}", start)
         if end > start:

@@ -1,16 +1,16 @@
-"""Unix time as the cluster has it: no single wall clock decides when keys expire.
+"""The cluster's estimate of Unix time, so that no single wall clock decides when keys expire.
 
-Wall clocks are wrong, are set by hand, and jump when a virtual machine goes on; `Clock` only ever runs. So a node
-counts the time of day by `Clock` and uses wall clocks to correct that:
+Wall clocks can be wrong, be set by hand, or jump when a virtual machine resumes, whereas `Clock` is monotonic. A node
+therefore keeps time with `Clock` and uses wall clocks only to correct it:
 
-- Nodes tell each other what their wall clocks show. A node goes by its own as long as that is within `NEAR_S` of the
-  middle one of all (of two: the earlier), and else by the middle one. One wrong clock of three is of no account.
-- Small differences are made up for by running `BEND` faster or slower.
-- A jump of more than `NEAR_S` counts only when it has lasted `BELIEVED_AFTER_S`: the wall clock of a machine that stood
-  still is right to jump, one that is mended soon was not. At the start, and when a node is heard for the first time,
-  there is nothing to hold on to, and it counts at once.
+- Nodes send each other their wall clock times. A node follows its own wall clock while that is within `NEAR_S` of the
+  median (the earlier one of two), and the median otherwise. One wrong clock out of three has no effect.
+- Small differences are corrected by slewing: the estimate runs faster or slower by the fraction `BEND`.
+- A jump of more than `NEAR_S` is accepted only after it has persisted for `BELIEVED_AFTER_S`. The jump after a machine
+  was paused is real, while one that is soon corrected was not. At startup, and when a node is heard for the first time,
+  there is no reliable baseline, so a jump is accepted immediately.
 
-This is an estimate that may go back. That the time of a shard does not is seen to by `respkv.shard.state.clock`.
+The estimate can go backwards. `respkv.shard.state.clock` ensures that a shard's time does not.
 """
 
 from __future__ import annotations
@@ -27,72 +27,72 @@ log = structlog.get_logger()
 NEAR_S: Final = 1.0
 BEND: Final = 0.01
 BELIEVED_AFTER_S: Final = 30.0
-LOOK_S: Final = 0.02
+UPDATE_INTERVAL_S: Final = 0.02
 
 
 def wall_ms() -> int:
-    """Unix time in milliseconds by this machine's clock."""
+    """Returns this machine's wall clock as Unix time in milliseconds."""
     return time.time_ns() // 1_000_000
 
 
 class TimeOfDay:
-    """One node's. What is compared is always how far a wall clock is ahead of this node's `Clock`."""
+    """One node's estimate of Unix time. All wall clocks are represented as their offset from this node's `Clock`."""
 
     def __init__(self) -> None:
-        now = self._looked_at = Clock.now()
-        self._ahead_s = time.time() - now
-        self._others: dict[str, float] = {}
-        self._knows_nothing = True
+        now = self._updated_at = Clock.now()
+        self._offset_s = time.time() - now
+        self._peer_offsets_s: dict[str, float] = {}
+        self._lacks_baseline = True
         self._differs = False
         self._jumped_at: float | None = None
         self._jump_s = 0.0
 
     def now_ms(self) -> int:
-        """Unix time in milliseconds."""
+        """Returns the estimated Unix time in milliseconds."""
         now = Clock.now()
-        if now - self._looked_at > LOOK_S:
-            self._look(now)
-        return int((now + self._ahead_s) * 1000)
+        if now - self._updated_at > UPDATE_INTERVAL_S:
+            self._update(now)
+        return int((now + self._offset_s) * 1000)
 
     def heard(self, peer: str, unix_ms: int) -> None:
-        """The wall clock of node `peer` has just shown `unix_ms`."""
-        self._knows_nothing = self._knows_nothing or peer not in self._others
-        self._others[peer] = unix_ms / 1000 - Clock.now()
+        """Records that the wall clock of node `peer` has just read `unix_ms`."""
+        self._lacks_baseline = self._lacks_baseline or peer not in self._peer_offsets_s
+        self._peer_offsets_s[peer] = unix_ms / 1000 - Clock.now()
 
-    def _look(self, now: float) -> None:
-        bend_s, self._looked_at = (now - self._looked_at) * BEND, now
-        apart_s = self._shown(now) - self._ahead_s
-        knows_nothing, self._knows_nothing = self._knows_nothing, False
-        if abs(apart_s) <= NEAR_S:
-            self._ahead_s += min(max(apart_s, -bend_s), bend_s)
-        elif knows_nothing:
-            self._ahead_s += apart_s
+    def _update(self, now: float) -> None:
+        slew_s, self._updated_at = (now - self._updated_at) * BEND, now
+        error_s = self._target_offset(now) - self._offset_s
+        lacks_baseline, self._lacks_baseline = self._lacks_baseline, False
+        if abs(error_s) <= NEAR_S:
+            self._offset_s += min(max(error_s, -slew_s), slew_s)
+        elif lacks_baseline:
+            self._offset_s += error_s
         else:
-            self._doubt(now, apart_s)
+            self._track_jump(now, error_s)
             return
         self._jumped_at = None
 
-    def _shown(self, now: float) -> float:
-        """What wall clocks say."""
+    def _target_offset(self, now: float) -> float:
+        """Returns the offset to follow: that of the local wall clock, or the median if the local one is an outlier."""
         own = time.time() - now
-        clocks = sorted((own, *self._others.values()))
-        middle = clocks[(len(clocks) - 1) // 2]
-        differs = abs(own - middle) > (NEAR_S / 2 if self._differs else NEAR_S)
+        clocks = sorted((own, *self._peer_offsets_s.values()))
+        median = clocks[(len(clocks) - 1) // 2]
+        differs = abs(own - median) > (NEAR_S / 2 if self._differs else NEAR_S)
         if differs is not self._differs:
             self._differs = differs
             if differs:
-                log.warning("clock_differs", ahead_s=round(own - middle, 3), nodes=len(clocks))
+                log.warning("clock_differs", ahead_s=round(own - median, 3), nodes=len(clocks))
             else:
                 log.info("clock_agrees", nodes=len(clocks))
-        return middle if differs else own
+        return median if differs else own
 
-    def _doubt(self, now: float, apart_s: float) -> None:
-        """Of a jump that has lasted, what there was of it all the time is believed."""
-        if self._jumped_at is None or (apart_s > 0) is not (self._jump_s > 0):
-            self._jumped_at, self._jump_s = now, apart_s
-            log.warning("clock_jumped", seconds=round(apart_s, 3), believed_in_s=BELIEVED_AFTER_S)
-        self._jump_s = min(self._jump_s, apart_s, key=abs)
+    def _track_jump(self, now: float, error_s: float) -> None:
+        """Tracks a jump. Once it has persisted, the smallest size that it had during that time is applied."""
+        if self._jumped_at is None or (error_s > 0) is not (self._jump_s > 0):
+            self._jumped_at, self._jump_s = now, error_s
+            log.warning("clock_jumped", seconds=round(error_s, 3), believed_in_s=BELIEVED_AFTER_S)
+        self._jump_s = min(self._jump_s, error_s, key=abs)
         if now - self._jumped_at >= BELIEVED_AFTER_S:
             self._jumped_at = None
-            self._ahead_s += self._jump_s
+            self._offset_s += self._jump_s
             log.warning("time_jumped", seconds=round(self._jump_s, 3))

@@ -1,12 +1,12 @@
-"""The topology: which nodes there are, which shards, who holds what. An immutable value with an epoch.
+"""The topology: the cluster's nodes, its shards and their replica placement, as an immutable value with an epoch.
 
-Nothing else in respkv computes who owns a key: `topology.slots[slot_of(key)]` is the shard,
-`topology.shards[shard].replicas` are the nodes that hold it, the first one the preferred leader. Who leads *now* is
-known to Raft, not to the topology.
+It is the only source of key ownership. `topology.slots[slot_of(key)]` is a key's shard, and
+`topology.shards[shard].replicas` are the nodes that hold it, starting with the preferred leader. The *current* leader
+is known to Raft, not to the topology.
 
-`Topology.build` is deterministic: the same nodes (in any order), shard and replica counts give the same value on
-every machine, and what it gives for n shards begins with what it gives for n - 1. `fingerprint` tells
-two nodes in one short text whether they see the same map.
+`Topology.build` is deterministic: the same nodes (in any order), shard count and replica count give the same value on
+every machine, and the result for n shards extends the result for n - 1. Two nodes compare their topologies by
+`fingerprint`.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Shard(msgspec.Struct, frozen=True):
 
 
 class Topology(msgspec.Struct, frozen=True, dict=True):
-    """The cluster map. Equal and hashable by value; the tables below are worked out once, on first use."""
+    """The cluster map. It compares and hashes by value, and computes its lookup tables on first use."""
 
     epoch: int
     cluster_id: str
@@ -53,9 +53,9 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
     def build(
         cls, nodes: Iterable[Node], shards: int, replicas: int, *, cluster_id: str = "", epoch: int = 1
     ) -> Topology:
-        """The first map of a cluster.
+        """Returns the initial topology of a cluster.
 
-        Raises ValueError if node ids repeat, or counts are out of range (`replicas` 1..number of nodes).
+        Raises ValueError if node ids repeat or a count is out of range; `replicas` cannot exceed the number of nodes.
         """
         ordered = tuple(sorted(nodes, key=lambda node: _natural(node.id)))
         if len({node.id for node in ordered}) != len(ordered):
@@ -68,14 +68,14 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
 
     @classmethod
     def from_config(cls, config: Config) -> Topology:
-        """The first map of the cluster that a loaded configuration describes."""
+        """Returns the initial topology of the cluster that `config` describes."""
         cluster = config.cluster
         nodes = [Node(n.id, n.host, n.port, n.cluster_port, n.peer_port) for n in cluster.nodes]
         return cls.build(nodes, cluster.shards, cluster.replicas, cluster_id=cluster.id)
 
     @cached_property
     def slots(self) -> tuple[int, ...]:
-        """The shard of each of the 16384 slots. Keep a reference where it is needed per command."""
+        """The shard of each of the 16384 slots. Code that needs it for every command should keep a reference."""
         return ring.owners([shard.tokens for shard in self.shards])
 
     @cached_property
@@ -94,28 +94,28 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
         return tuple(tuple(own) for own in found)
 
     def ranges(self, shard: int) -> tuple[tuple[int, int], ...]:
-        """The slots of a shard as ascending ranges (first, last), both included, as CLUSTER SLOTS shows them."""
+        """Returns a shard's slots as ascending inclusive ranges (first, last), as CLUSTER SLOTS shows them."""
         return self._ranges[shard]
 
     def node(self, node_id: str) -> Node:
-        """The node of this id. Raises KeyError."""
+        """Returns the node with this id. Raises KeyError."""
         return self._nodes_by_id[node_id]
 
     def shards_of(self, node_id: str) -> tuple[Shard, ...]:
-        """The shards that this node holds a replica of."""
+        """Returns the shards that have a replica on this node."""
         return tuple(shard for shard in self.shards if node_id in shard.replicas)
 
     def redis_id(self, node_id: str) -> str:
-        """The node's 40 hexadecimal digits for CLUSTER NODES and MYID."""
+        """Returns the node's id for CLUSTER NODES and CLUSTER MYID: 40 hexadecimal digits."""
         return redis_id(self.cluster_id, node_id)
 
     @cached_property
     def fingerprint(self) -> str:
-        """16 hexadecimal digits that are equal if, and only if, the maps are."""
+        """A hash of the whole topology, as 16 hexadecimal digits."""
         return hashlib.sha256(self.to_bytes()).hexdigest()[:16]
 
     def shards_in(self, fingerprint: str) -> int | None:
-        """How many shards the map of this fingerprint has; None if it differs in anything else."""
+        """Returns the shard count of the topology with this fingerprint, or None if it differs in anything else."""
         replicas = len(self.shards[0].replicas)
         for shards in range(1, ring.SHARDS_MAX + 1):
             other = Topology.build(self.nodes, shards, replicas, cluster_id=self.cluster_id, epoch=self.epoch)
@@ -124,35 +124,38 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
         return None
 
     def to_bytes(self) -> bytes:
-        """The map as MessagePack."""
+        """Encodes the topology as MessagePack."""
         return msgspec.msgpack.encode(self)
 
     @classmethod
     def from_bytes(cls, data: bytes) -> Topology:
-        """The inverse of `to_bytes`. Raises ValueError."""
+        """Decodes the result of `to_bytes`. Raises ValueError."""
         return msgspec.msgpack.decode(data, type=cls)
 
 
 def redis_id(cluster_id: str, node_id: str) -> str:
-    """An id in the form that Redis Cluster clients expect: the same as long as cluster id and node id are."""
+    """Returns a node id in the format that Redis Cluster clients expect, derived from the cluster and node ids."""
     return hashlib.sha1(f"{cluster_id}/{node_id}".encode(), usedforsecurity=False).hexdigest()
 
 
 def _natural(text: str) -> list[tuple[int, str]]:
-    """A sort key that puts n2 before n10."""
+    """Returns a sort key that puts n2 before n10."""
     return [(int(part), "") if part.isdecimal() else (-1, part) for part in re.split(r"([0-9]+)", text)] + [(-2, text)]
 
 
 def _place_replicas(nodes: Sequence[Node], shards: int, replicas: int) -> list[tuple[str, ...]]:
-    """Node ids per shard. Shard i prefers node i modulo n as leader; each follower is the node that shares no host with
-    the shard's other replicas if there is one, holds least so far, and comes next in a turn that shifts every round.
+    """Returns the node ids of each shard's replicas.
+
+    Shard i prefers node i modulo n as its leader. Each follower is chosen by three criteria in turn: it shares no host
+    with the shard's other replicas, it holds the fewest replicas so far, and it is next in a rotation that shifts after
+    every n shards.
     """
     count = len(nodes)
     held = [0] * count
     placed = []
     for shard in range(shards):
         leader, shift = shard % count, 1 + shard // count
-        if leader == 0:  # a round of leaders is counted in advance, so that followers even it out at once
+        if leader == 0:  # count the next n leaders in advance, so that the followers balance them from the start
             held = [replicas_held + 1 for replicas_held in held]
         chosen = [leader]
         while len(chosen) < replicas:

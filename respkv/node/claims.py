@@ -61,19 +61,19 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
     """A node's description of its directory, addressed to one peer.
 
     Attributes:
-        cluster, directory, runs, restored_from: as in the manifest.
-        life: the id of the journal (`respkv.raft.identity`), which earlier versions exchange too.
+        cluster, directory, runs, restored_from: the manifest's fields of the same names.
+        incarnation: the id of the journal (`respkv.raft.identity`), which earlier versions exchange too.
         contents: a digest of the directory id and the ends of the logs; equal for copies of one directory.
         applied: for each shard, an outline of its applied entries.
         is_empty: no log has an entry.
         is_replacement: the directory started empty or was restored, and the peer has not recorded it yet.
-        your_run, your_life: what the sender last recorded of the peer's directory.
+        your_run, your_incarnation: what the sender last recorded of the peer's directory.
     """
 
     state: State
     cluster: str
     directory: str
-    life: str
+    incarnation: str
     runs: dict[int, str]
     restored_from: str
     contents: str
@@ -81,13 +81,13 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
     is_empty: bool
     is_replacement: bool
     your_run: Run | None
-    your_life: str | None
+    your_incarnation: str | None
 
     @property
     def takes_part(self) -> bool:
         return self.state in {State.MEMBER, State.JOINING}
 
-    def has_had(self, run: Run) -> bool:
+    def includes(self, run: Run) -> bool:
         """Whether `run` is a start of this directory. Runs that all peers have moved past are not kept."""
         is_forgotten = run.number < min(self.runs, default=0)
         return run.directory == self.directory and (is_forgotten or self.runs.get(run.number) == run.token)
@@ -109,9 +109,13 @@ def outdated(claim: Claim, witness: Claim) -> str | None:
     """Why the node that sent `witness` knows that the directory of `claim` is not its node's current one, or None."""
     run = witness.your_run
     if run is not None and run.directory == claim.directory:
-        return None if claim.has_had(run) else "is an old copy: the node has run since the copy was made"
+        return None if claim.includes(run) else "is an old copy: the node has run since the copy was made"
     if claim.is_replacement:
         return None
     # An earlier version records only the journal's id, from which the id of an adopted directory is taken.
-    is_known = witness.your_life in {None, claim.life} if run is None else witness.your_life == claim.directory
+    is_known = (
+        witness.your_incarnation in {None, claim.incarnation}
+        if run is None
+        else witness.your_incarnation == claim.directory
+    )
     return None if is_known else "is not the directory that the node last ran with"

@@ -215,7 +215,7 @@ def _infer(directory: Path, blank: Manifest) -> Manifest:
         return replace(blank, joined=True)
     # Unless the manifest was corrupted, peers that remember a run of this directory have seen a later state of it.
     replaces = path_in(directory).exists() or len(voting) < len(logs or {})
-    adopted = replace(blank, directory=new_id() if replaces else known.life, replaces=replaces, joined=True)
+    adopted = replace(blank, directory=new_id() if replaces else known.incarnation, replaces=replaces, joined=True)
     return _as_met(adopted, {shard: known.peers_of(shard) for shard in voting})
 
 

@@ -166,9 +166,13 @@ class Vetting:
         """
         message = check(fields)
         assert message.kind == INTRODUCE
-        shard, life, standing = message.shard, message.incarnation, message.status
+        shard, incarnation, standing = message.shard, message.incarnation, message.status
         peer = self._peers[name]
-        if peer.claim is not None or standing != Standing.VOTER or self._identity.met(shard, name) in (None, life):
+        if (
+            peer.claim is not None
+            or standing != Standing.VOTER
+            or self._identity.met(shard, name) in (None, incarnation)
+        ):
             return True
         self._conflict(name, "the peer votes with another journal than this node remembers", counts_against_us=True)
         self.review()
@@ -210,12 +214,12 @@ class Vetting:
 
     def _claim_for(self, name: str) -> Claim:
         stored, peer = self.manifest, self._peers[name]
-        lives = (self._identity.met(shard, name) for shard in self._groups)
+        incarnations = (self._identity.met(shard, name) for shard in self._groups)
         return Claim(
             state=self.state,
             cluster=stored.cluster,
             directory=stored.directory,
-            life=self._identity.life,
+            incarnation=self._identity.incarnation,
             runs=stored.runs,
             restored_from=stored.restored_from,
             contents=stored.restored_from if stored.restoring else peer.contents,
@@ -224,7 +228,7 @@ class Vetting:
             is_replacement=stored.replaces and name not in stored.confirmed,
             your_run=stored.seen.get(name),
             # After a restore the journal remembers the peers of the node that it was copied from.
-            your_life=None if stored.restored_from else next(filter(None, lives), None),
+            your_incarnation=None if stored.restored_from else next(filter(None, incarnations), None),
         )
 
     def _present(self) -> None:

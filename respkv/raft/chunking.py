@@ -1,16 +1,16 @@
-"""Long commands: those that are too large for one entry travel as several.
+"""Splits a command that is too large for one Raft entry into a sequence of entries.
 
-Appending, sending, acknowledging and storing half a gigabyte at once would hold everybody up. So a command longer than
-`PIECE_BYTES` becomes a run of consecutive entries of one term, and only the last of them has an effect:
+Appending, sending, acknowledging and storing half a gigabyte at once would block all other work. A command larger than
+`PIECE_BYTES` therefore becomes consecutive entries of one term, and only the last of them has an effect:
 
-| entry   | first byte | then                                                                     |
-| ------- | ---------- | ------------------------------------------------------------------------ |
-| piece   | 16         | at most `PIECE_BYTES` of the body                                        |
-| last    | 17         | number of pieces before it (u32, little endian), then the head           |
+| entry | first byte | content                                                            |
+| ----- | ---------- | ------------------------------------------------------------------ |
+| chunk | 16         | at most `PIECE_BYTES` of the body                                  |
+| last  | 17         | the number of preceding chunks (u32, little endian), then the head |
 
-With an empty head the body is the command as any other; otherwise head and body are the proposer's business. The leader
-appends pieces as its followers keep up. If it loses the lead in between, the run ends without its last entry, and
-nothing comes of it on any replica.
+If the head is empty, the body is an ordinary command. Otherwise the caller defines the meaning of head and body. The
+leader appends chunks as fast as its followers acknowledge them. If it loses leadership partway, the sequence ends
+without its last entry and has no effect on any replica.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ from struct import Struct
 from respkv.raft.log import Entry, ShardLog
 
 PIECE_BYTES = 1 << 20
-UNCOMMITTED_MAX = 16 << 20  # bytes of pieces in the leader's log that no majority has yet
-APPEND_BYTES = 4 << 20  # appended per pump
+UNCOMMITTED_MAX = 16 << 20  # the limit on uncommitted chunk bytes in the leader's log
+APPEND_BYTES = 4 << 20  # the limit per pump
 
-PIECE = 16  # the library has names for the lowest numbers
+PIECE = 16  # the library reserves the lowest values
 LAST = 17
-_PIECE_MARK = bytes([PIECE])
+_CHUNK_MARK = bytes([PIECE])
 _LAST_HEAD = Struct("<BI")
 LAST_HEAD_BYTES = _LAST_HEAD.size
 
 
 class Body:
-    """The body of a long command: `parts` in order, and how long each is. They are asked for one by one, as the log
-    takes them."""
+    """The body of a large command: its `parts` in order and their `sizes`. Parts are produced only as they are
+    appended."""
 
     def __init__(self, sizes: Sequence[int], parts: Iterable[bytes | memoryview]) -> None:
         self.sizes = sizes
@@ -45,7 +45,7 @@ class Body:
 
 
 def cut(parts: Iterable[bytes | memoryview]) -> Iterator[memoryview]:
-    """The same bytes in slices of at most `PIECE_BYTES`; nothing is copied."""
+    """Yields the same bytes in slices of at most `PIECE_BYTES`, without copying."""
     for part in parts:
         view = memoryview(part)
         for start in range(0, len(view), PIECE_BYTES):
@@ -53,7 +53,7 @@ def cut(parts: Iterable[bytes | memoryview]) -> Iterator[memoryview]:
 
 
 class LongAppend:
-    """A long command on its way into the leader's log."""
+    """Appends a large command to the leader's log, a few chunks at a time."""
 
     def __init__(self, body: Body, head: bytes) -> None:
         self._slices = cut(body)
@@ -62,45 +62,46 @@ class LongAppend:
         self._waiting: deque[tuple[int, int]] = deque()
         self._waiting_bytes = 0
 
-    def index_behind(self, index: int) -> int:
-        """The index of its last entry if the log ends at `index` now, before anything of it is appended."""
+    def last_index_after(self, index: int) -> int:
+        """Returns the index of the command's last entry, given that the log ends at `index` before the first chunk."""
         return index + self._count + 1
 
     def advance(self, log: ShardLog, term: int, commit: int) -> tuple[bool, bool]:
-        """Appends what may be appended now: (whether that was the end of it, whether more may come at once)."""
+        """Appends as many chunks as the limits allow. Returns (the command is complete, more can be appended now)."""
         waiting, budget = self._waiting, APPEND_BYTES
         while waiting and waiting[0][0] <= commit:
             self._waiting_bytes -= waiting.popleft()[1]
         while self._left and budget > 0 and self._waiting_bytes < UNCOMMITTED_MAX:
-            budget -= self._add_piece(log, term)
+            budget -= self._add_chunk(log, term)
         if self._left:
             return False, self._waiting_bytes < UNCOMMITTED_MAX
         self._add_last(log, term)
         return True, False
 
     def finish(self, log: ShardLog, term: int) -> None:
-        """Appends all that is left, however much that is."""
+        """Appends all remaining chunks, regardless of the limits."""
         while self._left:
-            self._add_piece(log, term)
+            self._add_chunk(log, term)
         self._add_last(log, term)
 
-    def _add_piece(self, log: ShardLog, term: int) -> int:
-        piece = _PIECE_MARK + next(self._slices)
+    def _add_chunk(self, log: ShardLog, term: int) -> int:
+        chunk = _CHUNK_MARK + next(self._slices)
         self._left -= 1
-        log.add(piece, log[-1][1] + 1, term)
-        self._waiting.append((log[-1][1], len(piece)))
-        self._waiting_bytes += len(piece)
-        return len(piece)
+        log.add(chunk, log[-1][1] + 1, term)
+        self._waiting.append((log[-1][1], len(chunk)))
+        self._waiting_bytes += len(chunk)
+        return len(chunk)
 
     def _add_last(self, log: ShardLog, term: int) -> None:
         log.add(_LAST_HEAD.pack(LAST, self._count) + self._head, log[-1][1] + 1, term)
 
 
 def pieces_before(log: ShardLog, entries: list[Entry], position: int, new_from: int) -> list[memoryview] | None:
-    """The body of the long command that `entries[position]` ends, in pieces, None if they are not right before it:
-    among `entries`, which follow each other and of which those from `new_from` on go into `log`, or there.
+    """Returns the chunks of the large command that ends at `entries[position]`, or None if they do not precede it.
 
-    No piece is at the base of the log or before it, as nothing is trimmed before its end is applied."""
+    `entries` are consecutive. Those from position `new_from` on are about to be appended, and earlier chunks are read
+    from `log`. No chunk can be at or before the base of the log, because none is trimmed before its command is applied.
+    """
     command, index, term = entries[position]
     base, first = log[0][1], entries[0][1]
     if len(command) < LAST_HEAD_BYTES:
@@ -108,25 +109,25 @@ def pieces_before(log: ShardLog, entries: list[Entry], position: int, new_from: 
     count: int = _LAST_HEAD.unpack_from(command)[1]
     if index - count <= base:
         return None
-    pieces = []
+    chunks = []
     for number in range(index - count, index):
-        piece = entries[number - first] if number - first >= new_from else log[number - base]
-        if piece[0][0] != PIECE or piece[2] != term:
+        chunk = entries[number - first] if number - first >= new_from else log[number - base]
+        if chunk[0][0] != PIECE or chunk[2] != term:
             return None
-        pieces.append(memoryview(piece[0])[1:])
-    return pieces
+        chunks.append(memoryview(chunk[0])[1:])
+    return chunks
 
 
 def collect(log: ShardLog, index: int) -> tuple[bytes, list[memoryview]]:
-    """Head and body of the long command whose last entry is `index`.
+    """Returns the head and body of the large command whose last entry is `index`.
 
     Raises:
-        ValueError: its pieces are not before it; no leader makes such a log.
+        ValueError: its chunks do not precede it, which cannot happen in a log written by a leader.
     """
     position = index - log[0][1]
     command, _, term = log[position]
     count = _LAST_HEAD.unpack_from(command)[1]
-    pieces = log[position - count : position] if count < position else []
-    if len(pieces) != count or any(piece[0][0] != PIECE or piece[2] != term for piece in pieces):
-        raise ValueError(f"entry {index} ends a long command whose {count} pieces are not before it")
-    return command[_LAST_HEAD.size :], [memoryview(piece[0])[1:] for piece in pieces]
+    chunks = log[position - count : position] if count < position else []
+    if len(chunks) != count or any(chunk[0][0] != PIECE or chunk[2] != term for chunk in chunks):
+        raise ValueError(f"entry {index} ends a large command whose {count} chunks do not precede it")
+    return command[_LAST_HEAD.size :], [memoryview(chunk[0])[1:] for chunk in chunks]

@@ -1,7 +1,7 @@
-"""The time that elections and leases run on, and how long they last.
+"""The clock and the timeouts of elections and leases.
 
-`CLOCK_BOOTTIME`, which goes on while the machine sleeps and which nobody sets: a lease must not survive a suspended
-machine.
+The clock is `CLOCK_BOOTTIME`, which cannot be set and keeps running while the machine is suspended. A lease must not
+outlast a suspension.
 """
 
 from __future__ import annotations
@@ -11,19 +11,19 @@ from dataclasses import dataclass
 
 from respkv.system import platform
 
-DRIFT = 0.9  # a lease lasts this part of the minimum election timeout
+DRIFT = 0.9  # a lease lasts this fraction of the minimum election timeout
 NEVER = float("-inf")
 
 
 class Clock:
-    """The time that elections and leases run on, in seconds; tests replace `now`."""
+    """The clock of elections and leases, in seconds. Tests replace `now`."""
 
     now: Callable[[], float] = staticmethod(platform.monotonic_s)
 
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """Seconds. The maximum election timeout is twice the minimum."""
+    """The minimum election timeout and the heartbeat interval, in seconds. The maximum timeout is twice the minimum."""
 
     election_min: float = 0.5
     heartbeat: float = 0.1

@@ -1,12 +1,12 @@
-"""Who leads: elections with a PreVote, votes that wait for the disk, and the handing over of leadership.
+"""Leader election with PreVote and durable votes, and leadership transfer.
 
-A replica that has heard no leader for its election timeout first asks whether it would win (PreVote: Ongaro's thesis,
-9.6), so that one which was away disturbs nobody. No vote of either kind is given while a leader was heard within the
-minimum election timeout, nor for that long after a start: leases rely on it. The one exception is the election that a
-leader itself asked for (`TIMEOUT_NOW`; thesis, 3.10), which has given up its lease before.
+A replica that has not heard from a leader for its election timeout first asks whether it would win (PreVote: Ongaro's
+thesis, 9.6), so that a replica returning from a partition does not disrupt the group. A replica grants neither a vote
+nor a pre-vote within the minimum election timeout of hearing from a leader or of starting; leases depend on this. The
+only exception is an election that the leader requested after giving up its lease (`TIMEOUT_NOW`; thesis, 3.10).
 
-A leader that is about to do what may keep it silent for longer asks for patience: as long as their links to it last,
-the others do not stand.
+A leader that expects to be silent for longer than the election timeout asks for an extension (`EXTEND_TIMEOUT`). Its
+followers do not campaign during the extension as long as their links to it stay up.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from collections.abc import Callable
 from respkv.raft.clock import NEVER, Clock
 from respkv.raft.messages import (
     ASIDE,
-    PATIENCE,
+    EXTEND_TIMEOUT,
     PREVOTE,
     PREVOTED,
     TIMEOUT_NOW,
     VOTE,
     VOTED,
-    Aside,
+    ExtendTimeout,
     Message,
-    Patience,
     Prevote,
     Prevoted,
+    Stopping,
     TimeoutNow,
     Vote,
     Voted,
@@ -35,13 +35,13 @@ from respkv.raft.pysyncobj_adapter import Core
 
 
 class Elections:
-    """One replica's part in its group's elections.
+    """One replica's election state, as candidate and as voter.
 
     Attributes:
-        heard: when a leader was last heard.
-        prevotes: the term that this replica asks about and who would vote for it, while it asks.
-        stands: whether this replica may become the leader as far as its node is concerned.
-        aside: the others that may not. It lasts as long as the link to them.
+        heard: when this replica last heard from a leader.
+        prevotes: during a PreVote, the proposed term and the replicas that have granted it.
+        stands: false once this node is shutting down and must not become the leader.
+        aside: the other replicas that are shutting down. Each is forgotten when its link closes.
         transferred_term: the latest term whose leader is known to have transferred its leadership; -1 if none.
     """
 
@@ -56,46 +56,48 @@ class Elections:
         self._send = send
         self._votes: set[str] = set()
         self._held: list[tuple[str, Vote | Voted]] = []
-        self._patience = "", -1, NEVER  # with which leader, in which term, until when
+        self._extension = "", -1, NEVER  # the leader that asked, its term, and the end of the extension
         self._forced_term = -1
-        self._giver = ""
+        self._transferred_by = ""
 
     @property
     def giver(self) -> str | None:
-        """Who has handed leadership over to this replica for the present term, if anybody has."""
-        return self._giver if self._forced_term == self._core.term else None
+        """The node that transferred leadership to this replica for the current term, if any."""
+        return self._transferred_by if self._forced_term == self._core.term else None
 
     def leader_heard(self) -> None:
         self.heard = Clock.now()
-        self.prevotes = None  # there is a leader: votes promised meanwhile must not depose it
+        self.prevotes = None  # pre-votes granted earlier must not depose this leader
 
     def ask_patience(self, seconds: int) -> None:
-        """As the leader."""
+        """On a leader, asks the followers to extend their election timeout by `seconds`."""
         for name in self._core.nodes:
-            self._send(name, Patience(PATIENCE, self._shard, self._core.term, seconds))
+            self._send(name, ExtendTimeout(EXTEND_TIMEOUT, self._shard, self._core.term, seconds))
 
-    def on_patience(self, name: str, message: Patience) -> None:
-        self._patience = name, message.term, Clock.now() + message.seconds
+    def on_extend_timeout(self, name: str, message: ExtendTimeout) -> None:
+        self._extension = name, message.term, Clock.now() + message.seconds
 
     def link_down(self, name: str) -> None:
         self.aside.discard(name)
-        if self._patience[0] == name:
-            self._patience = "", -1, NEVER
+        if self._extension[0] == name:
+            self._extension = "", -1, NEVER
 
     @property
-    def _is_patient(self) -> bool:
-        _, term, until = self._patience
+    def _is_timeout_extended(self) -> bool:
+        _, term, until = self._extension
         return term == self._core.term and Clock.now() < until
 
     @property
     def _sticky(self) -> bool:
-        return self._core.leader or self._is_patient or Clock.now() - self.heard < self._core.timing.election_min
+        return (
+            self._core.leader or self._is_timeout_extended or Clock.now() - self.heard < self._core.timing.election_min
+        )
 
-    # -- standing
+    # -- campaigning
 
     def tick(self, now: float) -> None:
         core = self._core
-        if core.election_deadline > now or self._is_patient or not (core.votes and self.stands):
+        if core.election_deadline > now or self._is_timeout_extended or not (core.votes and self.stands):
             return
         if not core.nodes:
             self._campaign()
@@ -133,18 +135,18 @@ class Elections:
         core = self._core
         may_stand = core.votes and self.stands
         if message.term == core.term and core.leader_id == name and not core.leader and may_stand:
-            self._forced_term, self._giver = core.term + 1, name
+            self._forced_term, self._transferred_by = core.term + 1, name
             self.transferred_term = core.term
             self._campaign()
 
     def stand_aside(self) -> None:
-        """The node is about to stop: others are not to hand leadership to it, nor it to them if they stop as well."""
+        """Stops campaigning before a shutdown, and tells the others not to transfer leadership to it."""
         self.stands = False
         for name in self._core.nodes:
-            self._send(name, Aside(ASIDE, self._shard))
+            self._send(name, Stopping(ASIDE, self._shard))
 
-    def name_heir(self, name: str) -> None:
-        """Tells the replica on node `name` to stand at once."""
+    def name_transferee(self, name: str) -> None:
+        """Tells the replica on node `name` to campaign immediately."""
         self._send(name, TimeoutNow(TIMEOUT_NOW, self._shard, self._core.term))
 
     # -- voting
@@ -164,14 +166,14 @@ class Elections:
             request = {"type": "request_vote", "term": term, "last_log_index": last_index, "last_log_term": last_term}
             self._core.take(name, request)
 
-    # -- what waits for the disk
+    # -- messages that wait for the term and vote to be durable
 
     def ask(self, name: str, term: int, last_index: int, last_term: int) -> None:
-        """The library asks for a vote."""
+        """Sends the library's vote request once the new term is durable."""
         self._when_durable(name, Vote(VOTE, self._shard, term, last_index, last_term, term == self._forced_term))
 
     def vote(self, name: str, term: int) -> None:
-        """The library gives its vote."""
+        """Sends the library's vote once it is durable."""
         self._when_durable(name, Voted(VOTED, self._shard, term))
 
     def _when_durable(self, name: str, message: Vote | Voted) -> None:
@@ -181,7 +183,7 @@ class Elections:
             self._held.append((name, message))
 
     def durable_moved(self) -> None:
-        """Term and vote may be on the disk now."""
+        """Sends the held messages of the current term if the term and vote are now durable."""
         if self._held and self._core.log.state_durable:
             held, self._held = self._held, []
             for name, message in held:
@@ -190,7 +192,7 @@ class Elections:
 
 
 class Transfer:
-    """The handing over of leadership: the target catches up while nothing new is proposed, then it is told to stand."""
+    """A leadership transfer: the target catches up while nothing new is proposed, and is then told to campaign."""
 
     def __init__(self, shard: int, core: Core, send: Callable[[str, Message], None]) -> None:
         self.target: str | None = None
@@ -201,7 +203,7 @@ class Transfer:
         self._told = False
 
     def begin(self, target: str) -> bool:
-        """Starts it, unless one is under way already or this replica cannot; tells which."""
+        """Starts a transfer. Returns False if one is in progress, `target` is unknown, or on a follower."""
         core = self._core
         if not core.leader or target not in core.nodes or self.target is not None:
             return False
@@ -212,23 +214,23 @@ class Transfer:
 
     @property
     def is_due(self) -> bool:
-        """Whether the target has the whole log and was not told yet."""
+        """Whether the target has the whole log and has not been told to campaign yet."""
         target = self.target
         return target is not None and not self._told and self._core.matched(target) == self._core.log[-1][1]
 
-    def tell(self) -> None:
-        """Tells the target to stand. The lease must have been given up before."""
+    def send_timeout_now(self) -> None:
+        """Tells the target to campaign. The lease must have been given up first."""
         assert self.target is not None
         self._told = True
         self._send(self.target, TimeoutNow(TIMEOUT_NOW, self._shard, self._core.term))
 
     def give_up(self, name: str) -> None:
-        """On `name` as the target, if it is."""
+        """Cancels the transfer if its target is `name`."""
         if self.target == name:
             self.target = None
 
     def expired(self, now: float) -> bool:
-        """Gives up on a target that has not taken over in time; tells whether that is so."""
+        """Cancels a transfer whose target has not taken over in time, and returns whether it did so."""
         if self.target is None or now < self._until:
             return False
         self.target = None

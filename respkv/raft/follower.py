@@ -1,8 +1,8 @@
-"""What a follower does with a leader's `APPEND`, and when it answers.
+"""How a follower handles a leader's `APPEND`, and when it responds.
 
-The library would truncate a log that matches, trust a commit index beyond what was compared, and answer before the
-disk has anything. So it is shown only the part of a message that the log lacks (behind an entry that is known to be the
-same), and its answers wait here until the entries and the term that they reflect are on the disk.
+Left alone, PySyncObj would truncate a log that matches, accept a commit index beyond the entries that were compared,
+and respond before anything is durable. It is therefore given only the entries that the log lacks, following an entry
+that is known to match. Its responses are held here until the entries and the term that they reflect are durable.
 """
 
 from __future__ import annotations
@@ -15,14 +15,15 @@ from respkv.raft.pysyncobj_adapter import Core
 
 
 class LogDivergence(Exception):
-    """A leader contradicts an entry that was already applied: no state here can be trusted. Fatal to the node."""
+    """A leader contradicts an entry that was already applied. The local state cannot be trusted, and the node must
+    stop."""
 
 
-class Receiving:
-    """The log of one follower against that of its leader.
+class Follower:
+    """Reconciles a follower's log with its leader's and acknowledges entries once they are durable.
 
     Attributes:
-        verified: up to where the log is known to be that of the present leader.
+        verified: the index up to which the log is known to match the current leader's.
     """
 
     def __init__(self, shard: int, core: Core, send: Callable[[str, Message], None]) -> None:
@@ -35,7 +36,7 @@ class Receiving:
         self._reject: int | None = None
 
     def on_append(self, name: str, message: Append) -> None:
-        """An `APPEND` of the leader of this term or a later one.
+        """Handles an `APPEND` from the leader of the current term or a later one.
 
         Raises:
             LogDivergence: it contradicts an applied entry; the node must stop.
@@ -47,7 +48,7 @@ class Receiving:
             self.verified = 0
         self._echo = message.sent
         base, last = shard_log[0][1], shard_log[-1][1]
-        if prev < base:  # trimmed here, so committed, so the same
+        if prev < base:  # trimmed entries are committed, so they match
             skip = base - prev
             prev, prev_term, entries = base, shard_log[0][2], entries[skip:]
         self._reject = None
@@ -72,11 +73,11 @@ class Receiving:
         )
 
     def refuse(self, name: str, sent: float) -> None:
-        """An `APPEND` of an earlier term: its leader is told that there is a later one."""
+        """Rejects an `APPEND` of an earlier term, which tells its sender that a later term exists."""
         self._send(name, Ack(ACK, self._shard, self._core.term, 0, False, False, sent))
 
     def _new_entries(self, entries: list[Entry]) -> list[Entry]:
-        """The part of matching `entries` that the log lacks; the library truncates from its first element on."""
+        """Returns the suffix of `entries` that the log lacks. The library truncates the log at its first element."""
         shard_log = self._core.log
         base, last = shard_log[0][1], shard_log[-1][1]
         for position, entry in enumerate(entries):
@@ -89,7 +90,8 @@ class Receiving:
         return []
 
     def _where_to_resume(self, prev: int) -> int:
-        """The index from which the leader should send: behind our log, or where the conflicting term began."""
+        """Returns the index from which the leader should resend: the end of the log, or the start of the conflicting
+        term."""
         shard_log, applied = self._core.log, self._core.applied
         base, last = shard_log[0][1], shard_log[-1][1]
         if prev > last:
@@ -104,10 +106,11 @@ class Receiving:
         if index <= self._core.applied:
             raise LogDivergence(f"shard {self._shard}: the leader's entry {index} contradicts an applied one")
 
-    # -- answers
+    # -- responses
 
     def acknowledge(self, name: str, next_index: int) -> None:
-        """The library acknowledges everything before `next_index`: as far as that is verified and on the disk."""
+        """Sends the library's acknowledgement of the entries before `next_index`, as far as they are verified and
+        durable."""
         log, term, sent = self._core.log, self._core.term, self._echo
         if self._reject is not None:
             if log.state_durable:
@@ -121,11 +124,11 @@ class Receiving:
         held = self._held.get(name)
         self._held[name] = (next_index, term, sent)
         if held is not None and held[0] == next_index and log.state_durable:
-            # A heartbeat while the disk is slow: say that we are alive, and how far the disk is.
+            # This is a heartbeat while the disk is slow: show that the replica is alive, and report its durable index.
             self._send(name, Ack(ACK, self._shard, term, min(log.durable, self.verified) + 1, True, False, sent))
 
     def durable_moved(self) -> None:
-        """More of the log, or the term, is on the disk."""
+        """Sends the held acknowledgements after more of the log, or the term, became durable."""
         log, current = self._core.log, self._core.term
         for name, (next_index, term, sent) in list(self._held.items()):
             if term != current:
@@ -137,7 +140,7 @@ class Receiving:
                 self._send(name, Ack(ACK, self._shard, term, min(durable_next, next_index), True, False, sent))
 
     def start_over(self) -> None:
-        """The log was lost."""
+        """Resets the follower's state after its log was lost."""
         self.verified = 0
         self._reject = None
         self._held.clear()

@@ -1,12 +1,14 @@
-"""Which life of a node's journal this is, and which lives of other nodes' journals it has met: the file `identity`.
+"""The file `identity`: the incarnation of this node's journal, and the incarnations it has seen of other nodes'
+journals.
 
-A journal that was lost cannot say that it was there; the other nodes can. Each journal gets a random name when it is
-made, its *life*. A node tells its life to the others, who write it down before they answer. Whoever comes with
-another life than the one written down has lost its journal. What this is good for is in `respkv.raft.rejoin`.
+A lost journal leaves no local evidence that it existed, but the other nodes can remember it. Each journal gets a random
+id when it is created, its *incarnation*. A node sends its incarnation to the others, which store it before they
+respond. A node that presents a different incarnation than the stored one has lost its journal. `respkv.raft.rejoin`
+relies on this.
 
-The file (`respkv.fileio.checkedfile`) lies beside the segments, so that it is lost with them. It holds
-`{"life": ..., "met": {"<shard>/<node>": life}}`. One that does not check is as good as none: the journal then begins
-another life, and what has two lives is trusted with less, never with more.
+The file (`respkv.fileio.checkedfile`) is stored next to the segments, so that it is lost with them. It contains
+`{"life": incarnation, "met": {"<shard>/<node>": incarnation}}`. A corrupt file is treated as missing. The journal then
+starts a new incarnation, which is safe because a changed incarnation can only lower a replica's voter status.
 """
 
 from __future__ import annotations
@@ -22,24 +24,24 @@ from respkv.fileio.disk import Disk
 NAME = "identity"
 
 
-class Lives(msgspec.Struct):
+class Incarnations(msgspec.Struct):
     """The content of the file."""
 
-    life: str
+    incarnation: str = msgspec.field(name="life")
     met: dict[str, str]
 
     def peers_of(self, shard: int) -> set[str]:
-        """The nodes that were met as replicas of `shard`."""
+        """Returns the nodes that have introduced themselves as replicas of `shard`."""
         return {key.partition("/")[2] for key in self.met if key.startswith(f"{shard}/")}
 
 
-def read(directory: Path) -> Lives | None:
-    """The file in the journal's `directory`; None if it is missing or corrupt."""
-    return checkedfile.read(directory / NAME, Lives)
+def read(directory: Path) -> Incarnations | None:
+    """Reads the file in the journal's `directory`. Returns None if it is missing or corrupt."""
+    return checkedfile.read(directory / NAME, Incarnations)
 
 
 class Identity:
-    """The identity kept in `directory`; None keeps it in memory alone, for tests.
+    """The identity stored in `directory`, created if necessary. With None it is kept in memory, for tests.
 
     Raises OSError.
     """
@@ -48,22 +50,22 @@ class Identity:
         self._file = None if directory is None else directory / NAME
         self._disk = disk or Disk()
         found = None if directory is None else read(directory)
-        self._content = found or Lives(os.urandom(12).hex(), {})
+        self._content = found or Incarnations(os.urandom(12).hex(), {})
         if found is None:
             self._write()
 
     @property
-    def life(self) -> str:
-        return self._content.life
+    def incarnation(self) -> str:
+        return self._content.incarnation
 
     def met(self, shard: int, node: str) -> str | None:
-        """The life in which `node` was met as a replica of `shard`; None if it never was."""
+        """Returns the stored incarnation of `node` as a replica of `shard`, or None if there is none."""
         return self._content.met.get(f"{shard}/{node}")
 
-    def meet(self, shard: int, node: str, life: str) -> None:
-        """Writes down that `node` lives this life. On the disk when it returns; blocks if that is news."""
-        if self.met(shard, node) != life:
-            self._content.met[f"{shard}/{node}"] = life
+    def meet(self, shard: int, node: str, incarnation: str) -> None:
+        """Stores the incarnation of `node`. If it has changed, this blocks until it is durable."""
+        if self.met(shard, node) != incarnation:
+            self._content.met[f"{shard}/{node}"] = incarnation
             self._write()
 
     def _write(self) -> None:
@@ -72,5 +74,5 @@ class Identity:
 
 
 def was_here(directory: Path) -> bool:
-    """Whether a journal has once been in use in `directory`, whatever is left of it."""
+    """Returns whether a journal was ever used in `directory`, even if its segments are gone."""
     return (directory / NAME).exists()

@@ -1,17 +1,18 @@
-"""The node's journal: the Raft logs of all its shards in one append-only file set with group commit.
+"""The node's journal: the Raft logs of all its shards in one append-only set of files, with group commit.
 
-Promises: what `flush` wrote is found again by `Journal.open` once the frame's sequence number is at or below `synced`;
-a loop turn costs one write and at most one fdatasync however many shards it touched; an error of the disk is reported
-once to `on_failure` and nothing counts as durable afterwards. Trimming never rewrites: a segment whose entries all lie
-at or below their shards' bases is reused for a later one. The bytes are described in `respkv.raft.segment`.
+`Journal.open` recovers everything that `flush` wrote in frames with a sequence number at or below `synced`. A loop
+iteration costs one write and at most one fdatasync, however many shards it touched. A disk error is reported once to
+`on_failure`, and nothing counts as durable afterwards. Trimming never rewrites data: a segment whose entries are all at
+or below their shards' bases is recycled. `respkv.raft.segment` describes the format.
 
-Opening compacts: what is still needed is written to a fresh segment, synced, and the old ones are dropped. So a torn
-tail is never appended to, and after a failed fdatasync nothing is trusted to be on the disk that was only in the page
-cache. A disk that is too full for a segment of the usual size gets a scant one; where the fresh segment has no room at
-all beside the old ones, these are written again in place and continued (behind a torn tail by a scant one).
+Opening compacts the journal: the live records are written to a fresh segment and synced, and the old segments are
+deleted. A torn tail is therefore never appended to, and data that a failed fdatasync left only in the page cache is not
+assumed to be on the disk. If the disk is too full for a segment of the usual size, a small one is used. If the fresh
+segment does not fit next to the old ones at all, those are rewritten in place and continued; after a torn tail, in a
+new small segment.
 
-When to sync, and on which thread, is the caller's: `sync_request` is called with the descriptors and the sequence
-number, and `sync_done` is to be called on the loop afterwards.
+The caller decides when to sync and on which thread: `sync_request` is called with the descriptors and the sequence
+number, and the caller then calls `sync_done` on the event loop.
 """
 
 from __future__ import annotations
@@ -50,26 +51,34 @@ from respkv.raft.segment import (
 log = structlog.get_logger()
 
 SCANT_BYTES = 256 << 10
-"""Room for frames in a segment for whose full size the disk has none. Clients' writes are refused then, so there will
-be few."""
+"""The space for frames in a segment whose full size does not fit on the disk. Client writes are refused in that state,
+so there are few frames."""
 
 FREE_SPACE_DIVISOR: Final = 8
 """A new segment takes at most this fraction (1/n) of the free disk space. Writes are refused in stages as the disk
 fills, and one large allocation would skip the stages in which clients can still delete keys."""
 
 CLEARED_BYTES: Final = 8 << 20
-"""Of the first segment, beside what it opens with, for the start to wait for; `Journal.clear_rest` does the others."""
-_CLEARED_AT_ONCE: Final = 1 << 20  # behind them a sync of the journal may have to wait
+"""How much of the first segment startup fills with zeros, after its opening frame. `Journal.clear_rest` does the rest.
+"""
+_CLEAR_STEP_BYTES: Final = 1 << 20  # a sync of the journal may have to wait for this much
 
 SyncRequest = Callable[[tuple[int, ...], int], None]
 Submit = Callable[[Callable[[], None], Callable[[BaseException | None], None]], object]
-"""Has a thread run a job, the first argument, and then the second one called here, with the job's error or None."""
+"""Runs the first argument in a thread, then calls the second on the event loop with the job's error or None."""
 
 
 @dataclass(slots=True)
 class _Segment:
-    """An open segment file: what its frames check by, how far they may go, its newest frame, the newest sync that named
-    it, the highest index of each shard."""
+    """An open segment file.
+
+    Attributes:
+        stamp: the mark and CRC seed of its frames.
+        size: the offset up to which frames may be written.
+        last: the sequence number of its newest frame.
+        asked: the sequence number of the newest sync request that included it.
+        top: the highest index that it holds of each shard.
+    """
 
     number: int
     stamp: Stamp
@@ -82,22 +91,22 @@ class _Segment:
 
 
 class JournalInUse(Exception):
-    """Another process holds the journal's directory."""
+    """Another process has locked the journal's directory."""
 
 
 class ForeignJournal(JournalDamaged):
-    """The journal is whole, but that of another node or another cluster map."""
+    """The journal is intact but belongs to another node or another topology."""
 
 
 class Journal:
     """All Raft logs of one node.
 
     Attributes:
-        logs: shard number to its `ShardLog`.
-        sequence: number of the newest frame written.
-        synced: number of the newest frame known to be on the disk.
-        synced_at: the Unix time at which something last got there.
-        frame_bytes: length of the newest frame.
+        logs: each shard's `ShardLog`, by shard number.
+        sequence: the number of the newest frame written.
+        synced: the number of the newest frame known to be on the disk.
+        synced_at: the Unix time of the last completed sync.
+        frame_bytes: the size of the newest frame.
     """
 
     def __init__(self, directory: Path, shards: Iterable[int], *, segment_bytes: int, disk: Disk) -> None:
@@ -132,15 +141,15 @@ class Journal:
         standing_if_new: Standing = Standing.VOTER,
         locked: Callable[[], None] = lambda: None,
     ) -> Journal:
-        """Reads the journal in `directory` (made if it is missing), compacts it and returns it ready to append.
+        """Reads and compacts the journal in `directory`, creating it if necessary, and returns it ready for appending.
 
-        Logs that it does not know begin empty, and with `standing_if_new`. `locked` is called when no other process
-        can have it open, before anything is allocated.
+        Logs that it does not contain start empty, with the voter status `standing_if_new`. `locked` is called once the
+        directory is locked, before anything is allocated.
 
         Raises:
-            JournalDamaged: bytes that were synced do not check.
+            JournalDamaged: synced data is corrupt.
             JournalInUse: another process has it open.
-            OSError: from the disk.
+            OSError: a disk error.
         """
         disk = disk or Disk()
         directory.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
@@ -157,7 +166,7 @@ class Journal:
     # -- the hot path
 
     def flush(self) -> None:
-        """Writes the records noted since the last call as one frame and asks for its sync."""
+        """Writes the records buffered since the last call as one frame and requests its sync."""
         if not self._records or self._failed:
             return
         try:
@@ -175,17 +184,17 @@ class Journal:
             self.sync_request(self.ask_sync(), sequence)
 
     def ask_sync(self) -> tuple[int, ...]:
-        """The descriptors to fdatasync for `sync_done(sequence)`; they stay open until that is called."""
+        """Returns the descriptors to sync before calling `sync_done(sequence)`. They stay open until that call."""
         for segment in self._unsynced:
             segment.asked = self.sequence
         return tuple(segment.fd for segment in self._unsynced)
 
     def count_written(self) -> list[ShardLog]:
-        """For `appendfsync` other than `always`: what is written counts as durable. Returns the logs that gained."""
+        """Counts written frames as durable (`appendfsync` other than `always`). Returns the logs that advanced."""
         return [shard_log for shard_log in self.logs.values() if shard_log.counted(self.sequence)]
 
     def sync_done(self, sequence: int, error: BaseException | None = None) -> list[ShardLog]:
-        """Notes that frames up to `sequence` are on the disk; returns the logs that gained durable entries."""
+        """Records that frames up to `sequence` are on the disk. Returns the logs whose durable state advanced."""
         if error is not None or self._failed:
             if error is not None:
                 self._fail(error)
@@ -196,16 +205,16 @@ class Journal:
         return [shard_log for shard_log in self.logs.values() if shard_log.synced(sequence)]
 
     def saved_at(self) -> float:
-        """The Unix time up to which all that was written is on the disk."""
+        """Returns the Unix time up to which everything written is on the disk."""
         return time.time() if self.synced >= self.sequence else self.synced_at
 
     @property
     def rolled(self) -> bool:
-        """Whether a segment that is no longer written to is not known to be on the disk."""
+        """Whether a segment other than the active one still needs a sync."""
         return len(self._unsynced) > 1
 
     def flush_and_wait(self) -> None:
-        """Writes what is noted and returns when it is on the disk: for the start, before there is a `sync_request`."""
+        """Writes the buffered records and syncs them before returning. For startup, before `sync_request` is set."""
         self.flush()
         if self._failed:
             return
@@ -217,21 +226,22 @@ class Journal:
             raise
         self.sync_done(self.sequence)
 
-    # -- upkeep
+    # -- maintenance
 
     @property
     def file_bytes(self) -> int:
         return sum(segment.size for segment in self._segments)
 
     def pinned(self) -> dict[int, int]:
-        """What keeps the oldest segment alive: shard to the index that its base must reach (empty: nothing to free)."""
+        """Returns the index to which each shard must be trimmed to free the oldest segment; empty if there is none to
+        free."""
         if len(self._segments) < 2:
             return {}
         top = self._segments[0].top
         return {shard: index for shard, index in top.items() if index > self.logs[shard].base_index}
 
     def release(self) -> None:
-        """Frees the oldest segments that no log needs any more; one is kept for reuse."""
+        """Frees the oldest segments that no log needs any more, keeping one for reuse."""
         while len(self._segments) > 1 and self._is_free(self._segments[0]):
             segment = self._segments.pop(0)
             try:
@@ -246,15 +256,15 @@ class Journal:
                 return
 
     def clear_rest(self, submit: Submit) -> None:
-        """Has the first segment cleared to its end. Frames go there when all of that is done; if it fails, never."""
+        """Fills the rest of the first segment with zeros in a thread. That space is used only after this succeeds."""
         segment = self._segments[-1]
         cleared, size = segment.size, segment.path.stat().st_size
 
         def clear() -> None:
-            fd = self._disk.open(segment.path)  # of its own: an error of the disk is told to each, and once
+            fd = self._disk.open(segment.path)  # a separate descriptor, because each one reports a disk error only once
             try:
-                for start in range(cleared, size, _CLEARED_AT_ONCE):
-                    self._disk.clear(fd, start, min(start + _CLEARED_AT_ONCE, size))
+                for start in range(cleared, size, _CLEAR_STEP_BYTES):
+                    self._disk.clear(fd, start, min(start + _CLEAR_STEP_BYTES, size))
                     self._disk.sync(fd)
             finally:
                 self._disk.close(fd)
@@ -271,7 +281,7 @@ class Journal:
         return not unsynced and all(index <= logs[shard].durable_base for shard, index in segment.top.items())
 
     def close(self) -> None:
-        """Writes what is pending, syncs, and gives up the directory."""
+        """Writes and syncs the buffered records and unlocks the directory."""
         if not self._failed and self._segments:
             with contextlib.suppress(OSError):
                 if self._records:
@@ -287,7 +297,7 @@ class Journal:
             os.close(self._lock)
             self._lock = -1
 
-    # -- inside
+    # -- internals
 
     def _take_lock(self) -> None:
         self._lock = os.open(self.directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
@@ -325,7 +335,7 @@ class Journal:
         self._compact(frames, torn=torn is not None)
 
     def _compact(self, frames: list[Frame], *, torn: bool) -> None:
-        """Starts over in a fresh segment that holds all that is still needed, then drops the old ones, of `frames`."""
+        """Writes all live records to a fresh segment, then deletes the old segments, which contain `frames`."""
         old = list_segments(self.directory)
         number = old[-1][0] + 1 if old else 1
         self._salt = os.urandom(SALT_BYTES)
@@ -347,7 +357,7 @@ class Journal:
             if not frames or not is_no_room(error):
                 raise
             log.warning("journal_not_compacted", needed_bytes=len(opening), reason=error.strerror)
-            self._carry_on(frames, torn=torn)
+            self._continue_in_place(frames, torn=torn)
             return
         self._disk.write(fd, opening, 0)
         self._disk.sync(fd)
@@ -363,12 +373,12 @@ class Journal:
         for _, stale in old:
             self._disk.unlink(stale)
 
-    def _carry_on(self, frames: list[Frame], *, torn: bool) -> None:
-        """Writes all `frames` where they are already, so that no sync can miss them, and continues behind them."""
+    def _continue_in_place(self, frames: list[Frame], *, torn: bool) -> None:
+        """Rewrites `frames` in place, so that the next sync is certain to cover them, and continues after them."""
         paths = {frame.file for frame in frames}
         for number, path in list_segments(self.directory):
             head = head_of(number, path)
-            if path not in paths or head is None:  # superseded, or of a torn tail
+            if path not in paths or head is None:  # superseded, or part of a torn tail
                 self._disk.unlink(path)
                 continue
             fd = self._disk.open(path)
@@ -393,19 +403,19 @@ class Journal:
 
     def _allocate(self, fd: int, needed: int) -> int:
         """Preallocates a segment and returns its size, which is below `segment_bytes` if the disk is nearly full."""
-        size, scant = self._segment_bytes, needed + SCANT_BYTES
+        size, small = self._segment_bytes, needed + SCANT_BYTES
         with contextlib.suppress(OSError):  # the file system does not report its free space
-            size = min(size, max(scant, self._disk.free_bytes(self.directory) // FREE_SPACE_DIVISOR))
+            size = min(size, max(small, self._disk.free_bytes(self.directory) // FREE_SPACE_DIVISOR))
         size = max(size, needed)
         try:
             self._disk.allocate(fd, size)
         except OSError as error:
-            if not is_no_room(error) or scant >= size:
+            if not is_no_room(error) or small >= size:
                 raise
-            log.warning("journal_segment_scant", bytes=scant, wanted_bytes=size, reason=error.strerror)
-            self._disk.truncate(fd, 0)  # part of what could not be had may have been reserved
-            self._disk.allocate(fd, scant)
-            return scant
+            log.warning("journal_segment_scant", bytes=small, wanted_bytes=size, reason=error.strerror)
+            self._disk.truncate(fd, 0)  # the failed allocation may have reserved some space
+            self._disk.allocate(fd, small)
+            return small
         return size
 
     def _write_frame(self, parts: list[bytes]) -> None:
@@ -415,8 +425,10 @@ class Journal:
         self._append(encode_frame(self._segments[-1].stamp, self._at, self.sequence + 1, self.synced, parts))
 
     def _append(self, frame: bytes) -> None:
-        """Writes a frame, and zeros behind it to the end of the page: where a segment is used again, the system would
-        otherwise have to read the page first, and keep the loop waiting."""
+        """Writes a frame, padded with zeros to the end of the page.
+
+        In a recycled segment the kernel would otherwise have to read the page first, which blocks the event loop.
+        """
         segment, end = self._segments[-1], self._at + len(frame)
         self._disk.write(segment.fd, frame + bytes(min(-end % PAGESIZE, segment.size - end)), self._at)
         self.sequence += 1
@@ -459,7 +471,7 @@ def _raise(error: BaseException) -> None:
 
 
 def read_logs(directory: Path) -> tuple[dict[int, ShardLog], tuple[Path, int] | None]:
-    """The logs in a journal by shard, and file and offset of a torn tail. Changes nothing. Raises JournalDamaged."""
+    """Returns a journal's logs by shard, and the file and offset of a torn tail. Read-only. Raises JournalDamaged."""
     logs: dict[int, ShardLog] = {}
     frames, torn = scan(directory)
     for frame in frames:
@@ -472,8 +484,11 @@ def read_logs(directory: Path) -> tuple[dict[int, ShardLog], tuple[Path, int] | 
 
 
 def check(directory: Path) -> tuple[list[Finding], dict[int, int]]:
-    """Reads the journal of a stopped node without changing it: what is damaged or torn, and (shard to index) how far
-    the data files must reach for the two to meet."""
+    """Checks the journal of a stopped node without changing it.
+
+    Returns the corruption and torn writes found, and for each shard the index that its data files must reach to leave
+    no gap before the log.
+    """
     if not list_segments(directory):
         return [Finding(directory, 0, "damage", "the journal's segments are missing")], {}
     try:

@@ -1,9 +1,9 @@
-"""What a leader may say about its leadership right now: the lease, and when a majority last confirmed it.
+"""The leader lease, and the time at which a majority last confirmed the leader.
 
-Ongaro's thesis, 6.4.1: followers that have answered an `APPEND` give no vote for the minimum election timeout after
-they received it, so nobody else can lead until then. Counted from when that `APPEND` was *sent* by this node's own
-clock, on which no time passes between sending and receiving, and shortened by `DRIFT` for clocks that run at
-different speeds.
+A follower that has acknowledged an `APPEND` grants no vote for the minimum election timeout after receiving it, so no
+other replica can become leader during that time (Ongaro's thesis, 6.4.1). The lease is counted on the leader's clock
+from when the `APPEND` was *sent*, which cannot be later than when it was received. It is shortened by `DRIFT` to allow
+for clocks that run at different rates.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from respkv.raft.clock import DRIFT, NEVER, Clock
 
 
 class Lease:
-    """The answers of one leader's followers.
+    """Computes a leader's lease from its followers' acknowledgements.
 
     Args:
-        others: the other replicas' nodes.
-        election_min_s: how long a follower that has heard the leader gives no vote.
-        used: whether reads trust the lease; if not, `until` always says no.
+        others: the node ids of the other replicas.
+        election_min_s: how long a follower withholds its vote after hearing from the leader.
+        used: whether reads trust the lease. If false, `until` always returns None.
     """
 
     def __init__(self, others: Iterable[str], election_min_s: float, *, used: bool) -> None:
@@ -29,28 +29,28 @@ class Lease:
         self._given_up_in = -1
 
     def start_over(self) -> None:
-        """Leadership was gained or lost: nothing that was said before counts."""
+        """Discards all acknowledgements after leadership was gained or lost."""
         self._answered = dict.fromkeys(self._answered, NEVER)
 
     def answered(self, name: str, sent: float) -> bool:
-        """The follower on node `name` has answered what was sent at `sent`; tells whether that is news."""
+        """Records that follower `name` acknowledged the message sent at `sent`. Returns whether that is its newest."""
         news = sent > self._answered[name]
         if news:
             self._answered[name] = sent
         return news
 
     def confirmed(self) -> float:
-        """The newest send time that a majority (this replica included) has answered."""
+        """Returns the latest send time that a majority, counting this replica, has acknowledged."""
         others = sorted(self._answered.values(), reverse=True)
         needed = (len(others) + 1) // 2
         return others[needed - 1] if needed else Clock.now()
 
     def give_up(self, term: int) -> None:
-        """Somebody was told to take over from the leader of `term`: its followers' promises hold no longer."""
+        """Ends the lease for `term`. During a leadership transfer, followers vote without waiting for it to expire."""
         self._given_up_in = term
 
     def until(self, term: int, confirmed: float) -> float | None:
-        """Until when the lease of the leader of `term` lasts, None if it has none."""
+        """Returns when the lease of the leader of `term` expires, or None if it has no lease."""
         if not self._used or term == self._given_up_in:
             return None
         return confirmed + self._lasts_s if self._answered else float("inf")

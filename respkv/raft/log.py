@@ -1,9 +1,9 @@
-"""One shard's Raft log in memory: what PySyncObj reads and writes, and what of it is on the disk.
+"""One shard's Raft log in memory, as PySyncObj reads and writes it, and how much of it is durable.
 
-The log is a list of `(command, index, term)`, its first element the *base*: the newest entry that was trimmed (or
-the empty log's entry 1 of term 0), kept for its index and term alone. Every change is noted as a record for the node's
-journal, which writes the records of all shards once per loop turn. `durable` is the highest index whose record has
-been fdatasynced; a truncation takes back what a sync under way would otherwise bless.
+The log is a list of `(command, index, term)`. Its first element is the *base*: the newest trimmed entry (entry 1 of
+term 0 in an empty log), kept only for its index and term. Every change is buffered as a record for the node's journal,
+which writes the records of all shards once per loop iteration. `durable` is the highest index whose record has been
+synced. A truncation also lowers the indexes that syncs in flight will mark as durable.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ _pack = RECORD.pack
 
 
 class Standing(IntEnum):
-    """What a replica may do; see `respkv.raft.rejoin`. The numbers are on the disk."""
+    """A replica's voter status; see `respkv.raft.rejoin`. The numbers are stored in the journal."""
 
     VOTER = 0
-    LEARNER = 1  # lost entries: takes and acknowledges new ones, but neither votes nor stands
-    STRANGER = 2  # lost term and vote as well: does nothing at all before it knows a bound for them
-    NEW = 3  # an empty directory: nothing at all before the others have said whether it was here before
+    LEARNER = 1  # has lost entries: accepts and acknowledges new ones, but neither votes nor campaigns
+    STRANGER = 2  # has also lost its term and vote: does nothing until it knows an upper bound on the term
+    NEW = 3  # has an empty directory: does nothing until the others have said whether they knew it before
 
 
 class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
-    """The log of one shard on this node. Made and owned by `respkv.raft.journal.Journal`."""
+    """The log of one shard on this node. `respkv.raft.journal.Journal` creates and owns it."""
 
     def __init__(self, shard: int, records: list[bytes], dirty: Callable[[ShardLog], None]) -> None:
         super().__init__([(NO_OP, 1, 0)])
@@ -52,7 +52,7 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         self.durable_base = 1
         self._bases: deque[tuple[int, int]] = deque()
 
-    # -- what PySyncObj calls
+    # -- called by PySyncObj
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         self.append((command, idx, term))
@@ -69,7 +69,7 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         raise AssertionError("the library's log compaction is off")
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:  # noqa: N802,N803 - the library's names
-        """Not stored: the commit index is learned anew from a leader's quorum."""
+        """Does nothing: the commit index is not stored, and is learned again from a leader."""
 
     def getRaftCommitIndex(self) -> int:  # noqa: N802 - the library's name
         return self[0][1]
@@ -89,9 +89,9 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         return self.voted_for
 
     def _destroy(self) -> None:
-        """The journal outlives its users and is closed by the node."""
+        """Does nothing: the journal outlives its users, and the node closes it."""
 
-    # -- what the rest of respkv.raft calls
+    # -- called by the rest of respkv.raft
 
     @property
     def last_index(self) -> int:
@@ -102,7 +102,7 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         return self[0][1]
 
     def term_at(self, index: int) -> int | None:
-        """The term of entry `index`, None if it is not in the log."""
+        """Returns the term of entry `index`, or None if it is not in the log."""
         position = index - self[0][1]
         return self[position][2] if 0 <= position < len(self) else None
 
@@ -120,13 +120,13 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         self._note(_pack(TRUNCATE, self.shard, index, 0, 0))
 
     def trim(self, index: int) -> None:
-        """Makes `index` the base. The caller has seen to it that the state machine's log has it on the disk."""
+        """Makes `index` the base. The caller must ensure that the state machine has it on disk."""
         if self[0][1] < index <= self[-1][1]:
             self._drop_to(index)
             self._note(_pack(BASE, self.shard, index, self[0][2], 0))
 
     def reset(self, index: int, term: int) -> None:
-        """Replaces the whole log by the base `index` of `term`: a snapshot up to there was installed."""
+        """Replaces the whole log with the base (`index`, `term`), after a snapshot up to there was installed."""
         if len(self) > 1:
             self._note(_pack(TRUNCATE, self.shard, self[0][1] + 1, 0, 0))
         self[:] = [(NO_OP, index, term)]
@@ -136,7 +136,7 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         self._note(_pack(BASE, self.shard, index, term, 0))
 
     def lose(self) -> None:
-        """Empties the log: what it was the log of is gone. Term and vote stay."""
+        """Empties the log after the state machine's data was lost. The term and vote are kept."""
         self[:] = [(NO_OP, 1, 0)]
         self.bytes = 0
         self.durable = self.durable_base = 1
@@ -145,14 +145,14 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         self._note(_pack(LOST, self.shard, 0, 0, 0))
 
     def stand(self, standing: Standing) -> None:
-        """Changes the standing; as with a vote, nothing that reflects it leaves before it is durable."""
+        """Changes the voter status. As with a vote, no message that reflects it is sent before it is durable."""
         self.standing = standing
         self._note(_pack(STANDING, self.shard, standing, 0, 0))
         self.state_durable = False
         self._state_sequence = -1
 
     def checkpoint(self) -> list[bytes]:
-        """Records that say the base, the term, the vote and the standing."""
+        """Returns records of the current base, term, vote and voter status."""
         vote = (self.voted_for or "").encode()
         standing = [_pack(STANDING, self.shard, self.standing, 0, 0)] if self.standing else []
         return [
@@ -169,7 +169,7 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         return records
 
     def written(self, sequence: int) -> None:
-        """All records noted so far went out in frame `sequence`."""
+        """Notes that all records buffered so far were written in frame `sequence`."""
         self._clean = True
         if self._state_sequence < 0:
             self._state_sequence = sequence
@@ -180,14 +180,14 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
             self._bases.append((sequence, base))
 
     def synced(self, sequence: int) -> bool:
-        """Frames up to `sequence` are on the disk; tells whether that made entries, term or vote durable."""
+        """Notes that frames up to `sequence` are on the disk. Returns whether entries, term or vote became durable."""
         while self._bases and self._bases[0][0] <= sequence:
             self.durable_base = self._bases.popleft()[1]
         return self.counted(sequence)
 
     def counted(self, sequence: int) -> bool:
-        """Frames up to `sequence` count as durable, whether they are on the disk or not (`appendfsync` not
-        `always`)."""
+        """Counts frames up to `sequence` as durable, synced or not. Returns whether entries, term or vote became
+        durable."""
         written, durable, state = self._written, self.durable, self.state_durable
         if not state and 0 <= self._state_sequence <= sequence:
             self.state_durable = True
@@ -197,18 +197,19 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
 
     @property
     def has_gap(self) -> bool:
-        """During replay: entries before the first one read were in a freed segment, and no base was read yet."""
+        """During replay, whether the entries before the first one read were in a freed segment and no base has been
+        read."""
         return self[0][2] == _UNKNOWN
 
     def replay(self, kind: int, index: int, term: int, payload: bytes) -> None:
-        """Repeats a record read from the disk.
+        """Applies a record read from the disk.
 
         Raises:
-            ValueError: the record does not fit the log.
+            ValueError: the record is inconsistent with the log.
         """
         if kind == ENTRY:
             if index <= self[0][1] and not self.has_gap:
-                return  # a roll-over writes the newest base before the records that were pending
+                return  # a rollover writes the newest base before the records that were pending
             if index <= self[0][1] or index > self[-1][1] + 1:
                 self[:] = [(NO_OP, index - 1, _UNKNOWN)]
                 self.bytes = 0
@@ -254,7 +255,7 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
             self._clean = False
             self._dirty(self)
 
-    def __hash__(self) -> int:  # type: ignore[override]  # told apart by identity
+    def __hash__(self) -> int:  # type: ignore[override]  # logs are compared by identity
         return id(self)
 
     def __eq__(self, other: object) -> bool:

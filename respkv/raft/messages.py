@@ -28,9 +28,9 @@ SNAPSHOT_END: Final = 10
 SNAPSHOT_ACK: Final = 11
 INTRODUCE: Final = 12
 INTRODUCED: Final = 13
-PATIENCE: Final = 14
+EXTEND_TIMEOUT: Final = 14
 
-REPLICA_KIND_MAX: Final = PATIENCE  # higher kinds belong to other components
+REPLICA_KIND_MAX: Final = EXTEND_TIMEOUT  # higher kinds belong to other components
 
 _Command = Annotated[bytes, msgspec.Meta(min_length=1)]
 _FileName = Annotated[str, msgspec.Meta(pattern=r"^[0-9A-Za-z][0-9A-Za-z._-]{0,99}\Z")]
@@ -116,7 +116,7 @@ class TimeoutNow(NamedTuple):
     term: Count
 
 
-class Aside(NamedTuple):
+class Stopping(NamedTuple):
     """Announces that the sender is shutting down and will not accept leadership."""
 
     kind: Literal[7]
@@ -193,7 +193,7 @@ class Introduced(NamedTuple):
     last_index: _CountOrMinusOne
 
 
-class Patience(NamedTuple):
+class ExtendTimeout(NamedTuple):
     """Extends the followers' election timeout, because their leader may be silent for `seconds`."""
 
     kind: Literal[14]
@@ -202,6 +202,6 @@ class Patience(NamedTuple):
     seconds: Annotated[int, msgspec.Meta(ge=0, le=60)]
 
 
-GroupMessage = Append | Ack | Vote | Voted | Prevote | Prevoted | TimeoutNow | Aside | Patience
+GroupMessage = Append | Ack | Vote | Voted | Prevote | Prevoted | TimeoutNow | Stopping | ExtendTimeout
 SnapshotMessage = SnapshotBegin | SnapshotChunk | SnapshotEnd
 Message = GroupMessage | SnapshotMessage | SnapshotAck | Introduce | Introduced

@@ -1,11 +1,11 @@
-"""PySyncObj 0.3.17 under plain names: the only module that touches the library's private ones.
+"""The adapter for PySyncObj 0.3.17, and the only module that uses the library's private names.
 
-The library keeps terms, votes, roles, the log and the followers' indexes; `Core` lends it our clock and our log, hands
-it the messages that `respkv.raft` has checked (`take`), and gets every message that it wants to send (`outgoing`).
-What it does not do well is switched off here and done by others: sending entries (`sending`), applying (`group`), its
-compaction, its dump file, its threads and sockets.
+The library keeps terms, votes, roles, the log and the followers' indexes. `Core` gives it respkv's clock and log,
+passes it the messages that `respkv.raft` has checked (`take`), and receives every message that it wants to send
+(`outgoing`). The library's replication and apply loop are replaced by `replication` and `group`. Its log compaction,
+dump file, threads and sockets are disabled.
 
-A release of the library in which a name that we use is missing, or any other release, is refused at the start.
+Importing this module fails with any other release of the library, or if a private name that it uses is missing.
 """
 
 from __future__ import annotations
@@ -67,10 +67,10 @@ def check_library() -> None:
 
 
 def _install_seams() -> None:
-    """Points the library at our clock and lets a `Journal` object stand where it expects a file name."""
+    """Makes the library use respkv's clock and accept a `Journal` object where it expects a file name."""
     create_journal = library.createJournal
     library.createJournal = lambda name: name if isinstance(name, PySyncObjJournal) else create_journal(name)
-    library.monotonicTime = lambda: Clock.now()  # noqa: PLW0108 - looked up at each call: tests replace it
+    library.monotonicTime = lambda: Clock.now()  # noqa: PLW0108 - looked up on each call, as tests replace it
 
 
 check_library()
@@ -86,8 +86,10 @@ class _NoPoller:
 
 
 class _Named(str, Node):  # type: ignore[misc]
-    """A node that is hashed and compared as its id is. The library's own do so in Python, at each look into a table of
-    followers."""
+    """A library node that hashes and compares as its id string.
+
+    The library's own class does both in Python code, on every lookup in a table of followers.
+    """
 
     __slots__ = ()
 
@@ -95,7 +97,7 @@ class _Named(str, Node):  # type: ignore[misc]
 
 
 class _DurableMatch(dict[Node, int]):
-    """The followers' match indexes as the library's tick sees them: never beyond what is durable here."""
+    """The followers' match indexes, capped at the leader's durable index when the library's tick reads them."""
 
     def __init__(self, shard_log: ShardLog) -> None:
         super().__init__()
@@ -106,7 +108,7 @@ class _DurableMatch(dict[Node, int]):
 
 
 class _Outbox(Transport):  # type: ignore[misc]
-    """The library's way out: every message it sends passes through `Core.outgoing`."""
+    """The library's transport, which passes every outgoing message to `Core.outgoing`."""
 
     def __init__(self, core: Core) -> None:
         super().__init__(None, None, None)
@@ -118,14 +120,15 @@ class _Outbox(Transport):  # type: ignore[misc]
 
 
 class Core(SyncObj):  # type: ignore[misc]
-    """The library's object for one shard.
+    """The PySyncObj instance of one shard, with its private state exposed under public names.
 
     Args:
-        node: this node's id; `others`: the other replicas' ids.
+        node: this node's id.
+        others: the node ids of the other replicas.
         shard_log: the shard's log from the node's journal.
-        applied: the index that the state machine's own log holds; replication resumes behind it.
-        timing: of elections and heartbeats.
-        first_election_s: after how long this replica stands for election if it hears of no leader.
+        applied: the last index that the state machine has stored; applying resumes after it.
+        timing: the election timeout and the heartbeat interval.
+        first_election_s: how long this replica waits for a leader before its first campaign.
     """
 
     _SyncObj__connectedNodes: set[Node]
@@ -182,18 +185,18 @@ class Core(SyncObj):  # type: ignore[misc]
             onStateChanged=self._state_changed,
         )
 
-    # -- what the rest of respkv.raft gives
+    # -- implemented by `Group`
 
     def outgoing(self, name: str, message: dict[str, Any]) -> None:
-        """The library wants to send `message` to the replica on node `name`."""
+        """Called when the library wants to send `message` to the replica on node `name`."""
         raise NotImplementedError
 
     def heartbeat(self) -> None:
-        """The library wants every follower to hear of its leader now."""
+        """Called when the library wants a heartbeat sent to every follower."""
         raise NotImplementedError
 
-    def role_turned(self) -> None:
-        """Leadership (`leader`) was gained or lost."""
+    def on_role_change(self) -> None:
+        """Called when leadership was gained or lost; `leader` says which."""
         raise NotImplementedError
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802 - replaces the library's, which has no flow control
@@ -207,9 +210,9 @@ class Core(SyncObj):  # type: ignore[misc]
         if leader is not self.leader:
             self.leader = leader
             self._SyncObj__noopIDx = None
-            self.role_turned()
+            self.on_role_change()
 
-    # -- what the library knows
+    # -- the library's state
 
     @property
     def term(self) -> int:
@@ -217,7 +220,7 @@ class Core(SyncObj):  # type: ignore[misc]
 
     @property
     def votes(self) -> bool:
-        """Whether this replica may vote and stand for election (see `respkv.raft.rejoin`)."""
+        """Whether this replica may vote and campaign (see `respkv.raft.rejoin`)."""
         return self.log.standing is Standing.VOTER
 
     @property
@@ -234,29 +237,32 @@ class Core(SyncObj):  # type: ignore[misc]
 
     @property
     def leader_id(self) -> str | None:
-        """The leader as far as this replica knows."""
+        """The node id of the leader, if this replica knows one."""
         node = self._SyncObj__raftLeader
         return str(node.id) if node is not None else None
 
     @property
     def readable(self) -> bool:
-        """Leader, and its own first entry is applied: its state holds everything ever acknowledged before it led."""
+        """Whether this replica leads and has applied the first entry of its term.
+
+        Its state then includes every write that was acknowledged by earlier leaders.
+        """
         return self.leader and self._SyncObj__noopIDx is not None and self.applied >= self._SyncObj__noopIDx
 
     @property
     def next(self) -> dict[Node, int]:
-        """On a leader: the index of the entry that each follower gets next."""
+        """On a leader, the index of the next entry to send to each follower."""
         return self._SyncObj__raftNextIndex
 
     def matched(self, name: str) -> int:
-        """On a leader: the highest index that the follower on node `name` is known to have on its disk."""
+        """On a leader, returns the highest index known to be durable on the follower on node `name`."""
         return dict.get(self._match, self.nodes[name], 0)
 
     def raise_match(self, name: str, index: int) -> None:
         self._match[self.nodes[name]] = max(self.matched(name), index)
 
     def forget_match(self, name: str) -> None:
-        """The replica on node `name` has less than it has acknowledged."""
+        """Resets the match index of the replica on node `name`, which has lost entries that it acknowledged."""
         self._match[self.nodes[name]] = 0
 
     @property
@@ -274,10 +280,10 @@ class Core(SyncObj):  # type: ignore[misc]
     def election_deadline(self, at: float) -> None:
         self._SyncObj__raftElectionDeadline = at
 
-    # -- what it is made to do
+    # -- operations on the library
 
     def take(self, name: str, message: dict[str, Any]) -> None:
-        """Gives the library a message, as if the replica on node `name` had sent it so."""
+        """Delivers a message to the library as if the replica on node `name` had sent it."""
         self._outbox._onMessageReceived(self.nodes[name], message)
 
     def link_up(self, name: str) -> None:
@@ -286,50 +292,52 @@ class Core(SyncObj):  # type: ignore[misc]
     def link_down(self, name: str) -> None:
         self._outbox._onNodeDisconnected(self.nodes[name])
 
-    def lead_on(self) -> None:
-        """The library's own tick: a leader sends heartbeats when they are due, and steps down when no majority has
-        answered for one election timeout."""
+    def leader_tick(self) -> None:
+        """Runs the library's tick on a leader, which sends heartbeats when they are due and steps down when no majority
+        has responded for one election timeout."""
         self._onTick(0.0)
 
     def begin_term(self) -> None:
-        """Stands for election in the next term at once."""
+        """Campaigns in the next term immediately."""
         self.election_deadline = NEVER
         self._onTick(0.0)
-        # A lone replica wins at once, and the library commits what its disk does not have yet.
+        # A single replica wins immediately, and the library then commits entries that are not durable yet.
         self._SyncObj__raftCommitIndex = min(self._SyncObj__raftCommitIndex, self.log.durable)
 
     def election_timeout_s(self) -> float:
-        """A random time between the minimum and the maximum."""
+        """Returns a random election timeout between the minimum and the maximum."""
         return float(self._SyncObj__generateRaftTimeout())
 
     def step_down(self, term: int) -> None:
-        """`term` exists: nobody leads in it as far as is known here."""
+        """Becomes a follower in the later term `term`, whose leader is not known yet."""
         self._SyncObj__setCurrentTerm(term, None)
         self._SyncObj__setState(library._RAFT_STATE.FOLLOWER)
         self._SyncObj__raftLeader = None
 
     def resign(self) -> None:
-        """Gives up leadership within the term: the vote for itself stays."""
+        """Gives up leadership within the current term. The replica's vote for itself remains."""
         self._SyncObj__setState(library._RAFT_STATE.FOLLOWER)
         self._SyncObj__raftLeader = None
 
     def adopt_term(self, term: int) -> None:
-        """Goes on in `term`, in which it may have voted already."""
+        """Moves to `term` with the vote marked as cast, because this replica may already have voted in it."""
         self._SyncObj__setCurrentTerm(term, "?")
 
-    def beat_next_at(self, at: float) -> None:
-        """When the library is to ask for the next heartbeat."""
+    def schedule_heartbeat(self, at: float) -> None:
+        """Sets the time at which the library requests the next heartbeat."""
         self._SyncObj__newAppendEntriesTime = at
 
-    def forgive(self, stalled_s: float) -> None:
-        """The followers could not be heard for the last `stalled_s`; that is not theirs to answer for."""
+    def discount_stall(self, stalled_s: float) -> None:
+        """Excludes a local stall of `stalled_s` from the time for which the followers count as unresponsive."""
         now = Clock.now()
         for node, at in self._SyncObj__lastResponseTime.items():
             self._SyncObj__lastResponseTime[node] = min(now, at + stalled_s)
 
     def move_commit(self) -> None:
-        """On a leader: commits what a majority, this replica included, has on its disk (only entries of its own term
-        are counted: Raft, figure 8)."""
+        """On a leader, commits the entries that are durable on a majority, counting this replica.
+
+        Replicas are counted only for entries of the leader's own term (Raft, figure 8).
+        """
         shard_log = self.log
         indexes = [shard_log.durable]
         indexes += dict.values(self._match)
@@ -339,5 +347,5 @@ class Core(SyncObj):  # type: ignore[misc]
             self._SyncObj__raftCommitIndex = index
 
     def jump_to(self, index: int) -> None:
-        """The state machine holds everything up to `index`, and that is committed."""
+        """Marks everything up to `index` as committed and applied, because the state machine already holds it."""
         self._SyncObj__raftLastApplied = self._SyncObj__raftCommitIndex = index

@@ -1,40 +1,43 @@
-"""How a replica that has lost what it promised becomes a full member again, and why that is safe.
+"""How a replica that has lost durable state becomes a voter again, and why that is safe.
 
-Raft stands on three promises that every replica keeps on its disk: what it has acknowledged it has; it votes once in
-a term; it never goes back to an earlier term. A replica X that lost a part of that may not act as if it had not. Its
-*standing* (in the journal, so that no crash can raise it) says how much of a member it is:
+Raft depends on three guarantees that every replica keeps on its disk: it has every entry that it acknowledged, it votes
+at most once per term, and its term never decreases. A replica X that has lost some of this state must not act as if it
+had not. Its *voter status* is stored in the journal, so that no crash can raise it, and limits what it may do:
 
-| standing   | has lost                        | takes part by                                 | until             |
-| ---------- | ------------------------------- | --------------------------------------------- | ----------------- |
-| `VOTER`    | nothing                         | everything                                    |                   |
-| `LEARNER`  | entries or state                | taking and acknowledging entries, a snapshot  | it has its target |
-| `STRANGER` | the journal: term and vote, too | nothing                                       | it knows a bound  |
-| `NEW`      | nothing or everything           | nothing                                       | it knows which    |
+| status     | has lost                        | may                                         | until                 |
+| ---------- | ------------------------------- | ------------------------------------------- | --------------------- |
+| `VOTER`    | nothing                         | do everything                               |                       |
+| `LEARNER`  | entries or state machine data   | accept and acknowledge entries or snapshots | it reaches a target   |
+| `STRANGER` | the journal, with term and vote | do nothing                                  | it can bound its term |
+| `NEW`      | nothing or everything           | do nothing                                  | it knows which        |
 
-The rules. n replicas, a majority is m of them; "asked" means by a question put after the loss (each has its number).
+In the arguments below there are n replicas and a majority is m. "Asked" always means by a request sent after the loss;
+requests are numbered so that older responses can be ignored.
 
-*Learner.* Its target is the last index of the log of a leader of its own term (or a later one), as that leader said
-when asked. It is a voter again once its own log, durable and verified against the leader of that same term, reaches
-the target. Let e be an entry that X had acknowledged before the loss, to a leader of term t. If the leader L that was
-asked is of term t, e is in its log, below the target. If L is of a later term: X has not voted since the loss, so m
-others elected L, or it was elected before. Everyone who could still commit e needs m - 1 others beside X, and m + m - 1
-is more than the n - 1 others: one of those is among L's voters, and Raft's own argument applies to that one: e is in
-L's log, or can never be committed. So a voter again has everything that it ever acknowledged and that may be committed.
-Acknowledgements meanwhile are true (X has those entries now, and its term only grows), so they may count.
+*Learner.* X asks a leader of its own term or a later one for the last index of its log; that is the target. X is a
+voter again once its own log, durable and verified against the leader of that same term, reaches the target. Let e be an
+entry that X acknowledged before the loss, to a leader of term t, and let L be the leader that was asked. If L's term is
+t, then e is in L's log, at or below the target. If L's term is later, then either m other replicas elected L, because X
+has not voted since the loss, or L was elected before the loss. Any leader that could still commit e needs m - 1
+replicas other than X. Since m + (m - 1) exceeds the n - 1 other replicas, one of those voted for L, and Raft's own
+argument applies to it: e is in L's log or can never be committed. So when X votes again, it has every entry that it
+ever acknowledged and that may be committed. Its acknowledgements in the meantime may be counted because they are true:
+X has those entries now, and its term only increases.
 
-*Stranger.* X may have voted in a term that nobody else has heard of but the candidate, who had that term on its disk
-before it asked. So the highest term of *all* others, asked, bounds every term in which X voted or acknowledged
-anything. X goes on as a learner in that term, with a vote that counts as given. (Fewer answers would not do: the one
-that is missing may be that candidate, and X's old vote may still reach it.) A stranger among the others answers, too:
-its candidacies ended with its memory, and where it led, the m - 2 others who elected it beside X know the term.
+*Stranger.* X may have voted in a term that only the candidate knows of. That candidate made the term durable before it
+requested the vote. The highest term of *all* other replicas, when asked, is therefore an upper bound on every term in
+which X voted or acknowledged anything. X continues as a learner in that term, with its vote marked as cast. Fewer
+responses are not enough: the missing replica may be that candidate, and X's old vote may still reach it. Another
+stranger responds too. Its candidacies ended when it lost its state, and if it was a leader, the m - 2 replicas that
+elected it besides X know the term.
 
-*New.* X tells the others the life of its journal (`respkv.raft.identity`), and each writes it down before it answers.
-A new replica is a voter once more than half of the others know it by this life and none of those asked knows it by
-another one; known by another one, it is a stranger. Any two such sets of others have one in common. So if X had ever
-been a voter in an earlier life, one of the others that answer knows that life. A fresh cluster of three therefore
-starts when all three nodes have met once, and needs no two more than that.
+*New.* X sends the others the incarnation of its journal (`respkv.raft.identity`), and each stores it durably before it
+responds. X becomes a voter once more than half of the others know it by this incarnation and none that responded knows
+it by another. If one does, X is a stranger. Any two sets of more than half of the others intersect, so if X was ever a
+voter in an earlier incarnation, one of the responders knows that incarnation. A new cluster of three therefore starts
+once all three nodes have met, and needs only two of them afterwards.
 
-Where a majority has lost its memory, nobody is left who knows: the shard stays without a leader, and says so.
+If a majority has lost its state, no safe recovery exists. The shard stays without a leader and logs that it is waiting.
 """
 
 from __future__ import annotations
@@ -52,11 +55,12 @@ from respkv.raft.messages import INTRODUCE, INTRODUCED, Introduce, Introduced, M
 log = structlog.get_logger()
 
 ASK_EVERY_S = 0.1
-COMPLAIN_EVERY_S = 10.0
+WARN_EVERY_S = 10.0
+_STATUS_FIELD = "standing"  # the name of the voter status in log events
 
 
 class Membership:
-    """The standing of one replica: asks the others as long as it is not a voter, and answers their questions."""
+    """Manages one replica's voter status: queries the others until it is a voter, and answers their queries."""
 
     def __init__(
         self,
@@ -74,13 +78,13 @@ class Membership:
         self._repaired = repaired
         self._question = random.getrandbits(40)
         self._asked_at = float("-inf")
-        self._untold = False  # a voter again, and the others take it for a learner
+        self._must_announce = False  # this replica is a voter again, but the others still treat it as a learner
         self._begin()
 
     def _begin(self) -> None:
-        """Only answers to questions from now on count."""
+        """Discards all responses so far; only responses to later requests count."""
         self._since = self._question + 1
-        self._complained_at = Clock.now()
+        self._warned_at = Clock.now()
         self._known_by: set[str] = set()
         self._terms: dict[str, int] = {}
         self._target: tuple[int, int] | None = None
@@ -90,17 +94,17 @@ class Membership:
         return self._group.log.standing
 
     def lost(self) -> None:
-        """What the replica held is gone (`Group.start_over` was called)."""
+        """Restarts the procedure after the replica lost its data and `Group.start_over` was called."""
         self._begin()
         self._asked_at = float("-inf")
 
-    # -- time
+    # -- timers
 
     def tick(self) -> None:
-        """To be called every few tens of milliseconds."""
+        """Repeats requests and announces a regained vote. Call it every few tens of milliseconds."""
         if self._group.votes:
-            if self._untold and self._group.log.state_durable:
-                self._untold = False
+            if self._must_announce and self._group.log.state_durable:
+                self._must_announce = False
                 for peer in self._others:
                     self.introduce(peer)
             return
@@ -110,17 +114,19 @@ class Membership:
             self._asked_at = now
             for peer in self._others:
                 self.introduce(peer)
-        if now - self._complained_at >= COMPLAIN_EVERY_S:
-            self._complained_at = now
+        if now - self._warned_at >= WARN_EVERY_S:
+            self._warned_at = now
             silent = [peer for peer in self._others if peer not in self._terms]
-            log.warning("replica_waiting", shard=self._group.shard, standing=self.standing.name.lower(), silent=silent)
+            fields = {_STATUS_FIELD: self.standing.name.lower(), "silent": silent}
+            log.warning("replica_waiting", shard=self._group.shard, **fields)
 
     def introduce(self, peer: str) -> None:
-        """Tells `peer` who this is and asks what it knows; for each new link, too."""
-        if self._group.log.state_durable:  # what is claimed must be true after a crash
+        """Sends `peer` this replica's incarnation and status and asks what it knows. Also called for each new link."""
+        if self._group.log.state_durable:  # the reported status must survive a crash
             self._question += 1
             self._send(
-                peer, Introduce(INTRODUCE, self._group.shard, self._question, self._identity.life, int(self.standing))
+                peer,
+                Introduce(INTRODUCE, self._group.shard, self._question, self._identity.incarnation, int(self.standing)),
             )
 
     # -- messages
@@ -134,16 +140,16 @@ class Membership:
             self._on_introduced(peer, message)
 
     def _on_introduce(self, peer: str, message: Introduce) -> None:
-        group, life, standing = self._group, message.incarnation, message.status
-        known_otherwise = self._identity.met(group.shard, peer) not in {None, life} and standing == Standing.NEW
-        if not known_otherwise:
-            self._identity.meet(group.shard, peer, life)
+        group, incarnation, standing = self._group, message.incarnation, message.status
+        knows_other = self._identity.met(group.shard, peer) not in {None, incarnation} and standing == Standing.NEW
+        if not knows_other:
+            self._identity.meet(group.shard, peer, incarnation)
         if standing == Standing.VOTER:
             group.learners.discard(peer)
         else:
             group.learners.add(peer)
         last = group.log.last_index if group.leader else -1
-        self._send(peer, Introduced(INTRODUCED, group.shard, message.request, known_otherwise, group.term, last))
+        self._send(peer, Introduced(INTRODUCED, group.shard, message.request, knows_other, group.term, last))
 
     def _on_introduced(self, peer: str, message: Introduced) -> None:
         self._terms[peer] = message.term
@@ -154,11 +160,11 @@ class Membership:
             self._target = (message.term, message.last_index)
             self._check_target()
         if self.standing is Standing.STRANGER and len(self._terms) == len(self._others):
-            self._end_strangeness()
+            self._become_learner()
 
-    def _on_known(self, peer: str, known_otherwise: bool) -> None:
+    def _on_known(self, peer: str, knows_other: bool) -> None:
         group = self._group
-        if known_otherwise:
+        if knows_other:
             log.error("replica_damaged", shard=group.shard, reason=f"{peer} knows an earlier journal of this node")
             group.log.stand(Standing.STRANGER)
             group.adopt_term(group.term)
@@ -167,14 +173,14 @@ class Membership:
         if len(self._known_by) > len(self._others) // 2:
             group.log.stand(Standing.VOTER)
             log.info("replica_founded", shard=group.shard)
-            self._untold = True
+            self._must_announce = True
 
-    def _end_strangeness(self) -> None:
+    def _become_learner(self) -> None:
         group = self._group
         term = max(group.term, *self._terms.values())
         group.adopt_term(term)
         group.log.stand(Standing.LEARNER)
-        log.info("replica_repairing", shard=group.shard, standing="learner", term=term)
+        log.info("replica_repairing", shard=group.shard, **{_STATUS_FIELD: "learner"}, term=term)
 
     def _check_target(self) -> None:
         group, target = self._group, self._target
@@ -185,4 +191,4 @@ class Membership:
             group.log.stand(Standing.VOTER)
             log.info("replica_repaired", shard=group.shard, index=group.log.last_index, term=term)
             self._repaired()
-            self._untold = True
+            self._must_announce = True

@@ -1,15 +1,16 @@
-"""What a leader sends its followers: heartbeats and entries, within a window for each of them.
+"""Log replication on the leader: heartbeats and entries, with a flow control window for each follower.
 
-At most `WINDOW_BYTES` are on the way to a follower without its acknowledgement, in messages of about `MESSAGE_BYTES`
-(one entry at least), so a follower that lags or does not answer costs its leader a window and no more. One that needs
-entries which are trimmed is named in `snapshot_wanted` and gets heartbeats alone.
+At most `WINDOW_BYTES` are in flight to a follower, in messages of about `MESSAGE_BYTES` (at least one entry each), so a
+slow or unresponsive follower costs its leader no more than one window. A follower that needs trimmed entries is listed
+in `snapshot_wanted` and receives only heartbeats.
 
-What is lost on the way is found by the next heartbeat, which names the last entry sent: the follower asks for what it
-lacks. While the window is full heartbeats do without that, as they may overtake a long message, until nothing has been
-acknowledged for `LOST_AFTER_S`.
+A lost message is detected by the next heartbeat, which names the last entry sent, so the follower asks for what it
+lacks. While the window is full, a heartbeat names the last acknowledged entry instead, because it may overtake a large
+message. That lasts until nothing has been acknowledged for `LOST_AFTER_S`.
 
-How far the followers may apply, every message says. When the last entry of the log is applied and no further one is to
-be sent, an early heartbeat says so, so that whoever hears of a write and asks a follower then finds it there.
+Every message says how far the follower may apply. When the last entry of the log has been applied and no further entry
+is pending, an early heartbeat announces this, so that a client who learns of a write and then asks a follower finds it
+there.
 """
 
 from __future__ import annotations
@@ -26,56 +27,60 @@ from respkv.raft.pysyncobj_adapter import Core
 
 WINDOW_BYTES = 8 << 20
 MESSAGE_BYTES = 1 << 20
-IN_A_ROW_S = 0.01  # entries that leave sooner behind one another are told of by the next one, or at the tick
+# When entries follow each other faster than this, the next message or tick announces the commit index.
+BACK_TO_BACK_S = 0.01
 LOST_AFTER_S = 5.0
 LOST_AFTER_MAX_S = 60.0
 
 
 class _Window:
-    """What one follower was sent and has not acknowledged.
+    """The messages in flight to one follower.
 
-    back_at     when it last asked for something once more
-    moved_at    when it last acknowledged something, or was sent something after it had acknowledged everything
-    patience_s  how long after that what is on the way seems lost; twice as long each time in a row, up to a minute
+    Attributes:
+        sent: the last index and the size of each unacknowledged message.
+        rewound_at: when the follower last asked for a retransmission.
+        progress_at: when it last acknowledged something, or was sent something while the window was empty.
+        timeout_s: how long after `progress_at` the messages are presumed lost. It doubles on each consecutive timeout,
+            up to a minute.
     """
 
-    __slots__ = ("back_at", "bytes", "moved_at", "patience_s", "sent")
+    __slots__ = ("bytes", "progress_at", "rewound_at", "sent", "timeout_s")
 
     def __init__(self) -> None:
         self.sent: deque[tuple[int, int]] = deque()
         self.bytes = 0
-        self.back_at = self.moved_at = NEVER
-        self.patience_s = LOST_AFTER_S
+        self.rewound_at = self.progress_at = NEVER
+        self.timeout_s = LOST_AFTER_S
 
     def add(self, last_index: int, size: int, now: float) -> None:
         if not self.sent:
-            self.moved_at = now
+            self.progress_at = now
         self.sent.append((last_index, size))
         self.bytes += size
 
     def acknowledged(self, index: int) -> None:
         if self.sent and self.sent[0][0] <= index:
-            self.moved_at = Clock.now()
-            self.patience_s = LOST_AFTER_S
+            self.progress_at = Clock.now()
+            self.timeout_s = LOST_AFTER_S
             while self.sent and self.sent[0][0] <= index:
                 self.bytes -= self.sent.popleft()[1]
 
-    def seems_lost(self, now: float) -> bool:
-        """Whether to ask the follower what it has, even if more is on the way."""
-        if now < self.moved_at + self.patience_s:
+    def has_timed_out(self, now: float) -> bool:
+        """Returns whether to probe the follower's log although messages may still be in flight."""
+        if now < self.progress_at + self.timeout_s:
             return False
-        self.moved_at = now
-        self.patience_s = min(2 * self.patience_s, LOST_AFTER_MAX_S)
+        self.progress_at = now
+        self.timeout_s = min(2 * self.timeout_s, LOST_AFTER_MAX_S)
         return True
 
     def clear(self) -> None:
         self.sent.clear()
         self.bytes = 0
-        self.patience_s = LOST_AFTER_S
+        self.timeout_s = LOST_AFTER_S
 
 
-class Sending:
-    """The followers of one leader."""
+class Replicator:
+    """Sends a leader's log to its followers and processes their acknowledgements."""
 
     def __init__(self, shard: int, core: Core, others: list[str], send: Callable[[str, Message], None]) -> None:
         self.snapshot_wanted: set[str] = set()
@@ -83,20 +88,20 @@ class Sending:
         self._core = core
         self._send = send
         self._windows = {name: _Window() for name in others}
-        self.promised = 0  # up to here entries are applied, or will be before the lease goes on
-        self._told = 0  # how far the newest message has told followers to apply
-        self._fed_at = NEVER
-        self._in_a_row = False  # the newest entries left soon after those before them
+        self.promised = 0  # entries up to here are applied, or will be before the lease resumes
+        self._announced = 0  # the commit index announced in the newest message
+        self._sent_at = NEVER
+        self._back_to_back = False  # the newest entries were sent soon after the previous ones
 
     def start_over(self) -> None:
-        """Leadership was gained or lost."""
-        self.promised = self._told = 0
+        """Resets all replication state after leadership was gained or lost."""
+        self.promised = self._announced = 0
         self.snapshot_wanted.clear()
         for window in self._windows.values():
             window.clear()
 
     def link_up(self, name: str) -> None:
-        """What was on the way is lost: it is sent again from what the follower has, or from the log's end."""
+        """Resumes sending after the follower's match index, or at the end of the log. Messages in flight were lost."""
         core = self._core
         self._windows[name].clear()
         if core.leader:
@@ -105,35 +110,38 @@ class Sending:
     def link_down(self, name: str) -> None:
         self._windows[name].clear()
 
-    # -- out
+    # -- requests
 
     def feed(self) -> None:
-        """Sends the connected followers the new entries."""
+        """Sends new entries to the connected followers."""
         core = self._core
         if not core.nodes:
             return
         last, following, connected = core.log[-1][1], core.next, core.connected_nodes
-        hungry = [(name, node) for name, node in core.nodes.items() if following[node] <= last and node in connected]
-        if hungry:
+        lagging = [(name, node) for name, node in core.nodes.items() if following[node] <= last and node in connected]
+        if lagging:
             now = Clock.now()
-            self._in_a_row, self._fed_at = now - self._fed_at < IN_A_ROW_S, now
-            for name, node in hungry:
+            self._back_to_back, self._sent_at = now - self._sent_at < BACK_TO_BACK_S, now
+            for name, node in lagging:
                 self._feed(name, node, now, heartbeat=False)
-        elif self._told < last and not self._in_a_row and max(core.applied, self.promised) == last:
-            self.tell()
+        elif self._announced < last and not self._back_to_back and max(core.applied, self.promised) == last:
+            self.announce_commit()
 
-    def tell(self) -> None:
-        """Tells followers how far to apply. Entries take that along; what none has taken is told at once where they
-        are few, and at the next tick where they come in a row: so busy followers are spared a message for each."""
+    def announce_commit(self) -> None:
+        """Announces the commit index in a heartbeat if no message has carried it yet.
+
+        This happens immediately when writes are infrequent and at the next tick when they come back to back, which
+        saves busy followers one message per entry.
+        """
         ready = max(self._core.applied, self.promised)
-        if self._told < ready:
+        if self._announced < ready:
             self.heartbeat()
-            self._told = ready  # even if nobody is there to hear it
+            self._announced = ready  # even if no follower is connected
 
     def heartbeat(self) -> None:
-        """A heartbeat to every connected follower, with the entries that it lacks."""
+        """Sends a heartbeat to every connected follower, with any entries that it lacks."""
         core, now = self._core, Clock.now()
-        core.beat_next_at(now + core.timing.heartbeat)
+        core.schedule_heartbeat(now + core.timing.heartbeat)
         for name, node in core.nodes.items():
             if node in core.connected_nodes:
                 self._feed(name, node, now, heartbeat=True)
@@ -156,23 +164,26 @@ class Sending:
             core.next[node] = next_index
             heartbeat = False
         if heartbeat:
-            if window.bytes >= WINDOW_BYTES and not window.seems_lost(now):
-                # It may overtake a long message: say only what the follower has.
+            if window.bytes >= WINDOW_BYTES and not window.has_timed_out(now):
+                # The heartbeat may overtake a large message, so it names only what the follower has.
                 next_index = max(core.matched(name), base) + 1
             self._append(name, next_index - 1, shard_log[next_index - 1 - base][2], now, [])
 
     def _append(self, name: str, prev_index: int, prev_term: int, now: float, entries: list[Entry]) -> None:
-        # Not the commit index: no follower may apply, and its node answer, what a read under our lease does not see
-        # yet.
+        # This is the applied index, not the commit index: no follower may apply a write, and let its node acknowledge
+        # it, while a read under this leader's lease would not see it yet.
         core = self._core
-        self._told = max(core.applied, self.promised)
-        self._send(name, Append(APPEND, self._shard, core.term, self._told, prev_index, prev_term, now, entries))
+        self._announced = max(core.applied, self.promised)
+        self._send(name, Append(APPEND, self._shard, core.term, self._announced, prev_index, prev_term, now, entries))
 
-    # -- back
+    # -- responses
 
     def acknowledged(self, name: str, next_index: int, sent: float, *, success: bool, reset: bool) -> None:
-        """A follower's answer in this leader's term to what was `sent` then: it has everything before `next_index`, or
-        asks for that again. What it asks for behind that was sent in vain, too, and is being sent again already."""
+        """Handles a follower's response, in this leader's term, to the message sent at `sent`.
+
+        The follower either has every entry before `next_index` or asks for a retransmission from there. Rejections of
+        messages sent before the last rewind are ignored, because their entries are already being resent.
+        """
         core, node = self._core, self._core.nodes[name]
         next_before = core.next[node]
         match_before = core.matched(name)
@@ -180,20 +191,20 @@ class Sending:
         window = self._windows[name]
         if success:
             window.acknowledged(next_index - 1)
-            core.next[node] = max(core.next[node], next_before)  # an old answer takes nothing back
+            core.next[node] = max(core.next[node], next_before)  # a stale response must not rewind
             core.raise_match(name, match_before)
-        elif sent < window.back_at:
+        elif sent < window.rewound_at:
             core.next[node] = next_before
         elif reset:
             window.clear()
-            window.back_at = Clock.now()
-            if name in core.learners:  # it has less than it had when it acknowledged that
+            window.rewound_at = Clock.now()
+            if name in core.learners:  # it has lost entries that it acknowledged
                 core.forget_match(name)
             core.next[node] = max(next_index, core.matched(name) + 1)
 
 
 def _take(shard_log: ShardLog, position: int) -> tuple[list[Entry], int]:
-    """Entries from `position` on for one message, and their bytes."""
+    """Returns the entries for one message, starting at `position`, and their size in bytes."""
     end, size = position, 0
     while end < len(shard_log) and (size < MESSAGE_BYTES or end == position):
         size += len(shard_log[end][0]) + 32

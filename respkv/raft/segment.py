@@ -1,38 +1,38 @@
-"""The bytes of the journal: frames in segment files, and what a scan of them finds.
+"""The journal's file format, and the scan that recovers its frames.
 
-A segment is a head followed by frames without gaps. All numbers little endian.
+A segment is a header followed by frames without gaps. All numbers are little endian.
 
-Head, 40 bytes:
+The header has 40 bytes:
 
-| field      | bytes | meaning                                                          |
-| ---------- | ----- | ---------------------------------------------------------------- |
-| magic      | 8     | `RKVJRNL3`; `RKVJRNL2` from version 0.1.0, alike but for entries |
-| salt       | 16    | random, made with every fresh segment, kept by those behind it   |
-| number     | 8     | the segment's, as in its name                                    |
-| fresh      | 1     | 1 if lower-numbered segments are superseded                      |
-| -          | 3     | zero                                                             |
-| crc        | 4     | CRC-32 of everything before this field                           |
+| field      | bytes | meaning                                                                |
+| ---------- | ----- | ---------------------------------------------------------------------- |
+| magic      | 8     | `RKVJRNL3`; version 0.1.0 wrote `RKVJRNL2`, with another entry format  |
+| salt       | 16    | random; drawn for each fresh segment and inherited by its successors   |
+| number     | 8     | the segment's number, as in its file name                              |
+| fresh      | 1     | 1 if lower-numbered segments are superseded                            |
+| -          | 3     | zero                                                                   |
+| crc        | 4     | CRC-32 of everything before this field                                 |
 
-A frame is what one loop turn wrote, for all shards of the node, in one write(2):
+A frame holds what one loop iteration wrote for all shards of the node, in one write(2):
 
-| field      | bytes | meaning                                                          |
-| ---------- | ----- | ---------------------------------------------------------------- |
-| mark       | 4     | the segment's                                                    |
-| crc        | 4     | CRC-32 of all behind it, started from the segment's seed + offset |
-| body_bytes | 8     | length of the body                                               |
-| sequence   | 8     | number of the frame, consecutive through all segments            |
-| synced     | 8     | newest frame known to be fdatasynced when this one was written   |
-| body       |       | records                                                          |
+| field      | bytes | meaning                                                                |
+| ---------- | ----- | ---------------------------------------------------------------------- |
+| mark       | 4     | the segment's mark                                                     |
+| crc        | 4     | CRC-32 of the rest, initialized with the segment's seed + frame offset |
+| body_bytes | 8     | length of the body                                                     |
+| sequence   | 8     | number of the frame, consecutive across all segments                   |
+| synced     | 8     | the newest frame known to be synced when this one was written          |
+| body       |       | records                                                                |
 
 A record is `kind u8 | shard u16 | index u64 | term u64 | payload_bytes u32 | payload`.
 
-Mark and seed are a keyed hash of the segment's number, the salt being the key. So a frame is valid in one place of one
-segment only, and nobody who can store values can make bytes that a scan would take for a frame.
+The mark and the seed are a hash of the segment's number, keyed with the salt. A frame is therefore valid at only one
+offset of one segment, and a client cannot store a value that a scan would mistake for a frame.
 
-Segments are preallocated, the first one with zeros written to it, and recycled. So what follows the last frame may be
-zeros or frames of an earlier use, which do not check and end the scan. At the first frame that does not check, later
-frames decide: if one of them says `synced` at or beyond the missing one, synced data is damaged (`JournalDamaged`);
-otherwise the frame was torn before anybody was told of it, and the journal ends there.
+Segments are preallocated (the first one is filled with zeros) and recycled. The last frame may thus be followed by
+zeros or by frames of an earlier use, which fail validation and end the scan. Later frames decide what the first invalid
+frame means. If one of them has a `synced` at or beyond the missing frame, synced data is corrupt (`JournalDamaged`).
+Otherwise the frame was torn before it was acknowledged, and the journal ends there.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ from typing import NamedTuple
 from respkv.fileio.checksum import crc32
 from respkv.fileio.reader import Contents
 
-MAGIC = b"RKVJRNL3"  # another one whenever entries change, so that no earlier version takes them for its own
+MAGIC = b"RKVJRNL3"  # changes with the entry format, so that an earlier version cannot misread the entries
 EARLIER = b"RKVJRNL2"
 SALT_BYTES = 16
 FRAME = struct.Struct("<4sIQQQ")
@@ -58,10 +58,10 @@ RECORD = struct.Struct("<BHQQI")
 
 ENTRY = 1  # a Raft entry; an index at or below the last one replaces the tail from there
 STATE = 2  # current term; the payload names the node voted for (empty: none)
-BASE = 3  # entries up to index (of term) are in the state machine's own log
-TRUNCATE = 4  # entries from index on are gone
-LOST = 5  # all entries are gone: the log is empty again
-STANDING = 6  # index is the replica's `Standing`; none was written for a voter that has never been anything else
+BASE = 3  # entries up to (index, term) are stored by the state machine
+TRUNCATE = 4  # entries from index on are removed
+LOST = 5  # all entries are removed and the log is empty again
+STANDING = 6  # index is the replica's `Standing`; not written for a replica that has always been a voter
 
 SUFFIX = ".journal"
 
@@ -70,11 +70,11 @@ _U32 = struct.Struct("<I")
 HEAD_BYTES = _HEAD.size + _U32.size
 
 Stamp = tuple[bytes, int]
-"""Mark and seed of the frames of one segment."""
+"""The mark and the CRC seed of one segment's frames."""
 
 
 class JournalDamaged(Exception):
-    """Synced bytes of the journal do not check. Names file and offset; the node must not start on them."""
+    """Synced journal data is corrupt at the given file and offset. The node must not start with it."""
 
     def __init__(self, file: Path, offset: int, detail: str) -> None:
         super().__init__(f"{file}: offset {offset}: {detail}")
@@ -85,7 +85,7 @@ class JournalDamaged(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """One frame as read: where it was, its numbers and its body."""
+    """A frame read from a segment: its location, its sequence numbers and its body."""
 
     file: Path
     offset: int
@@ -94,7 +94,8 @@ class Frame:
     body: bytes
 
     def records(self) -> Iterator[tuple[int, int, int, int, bytes]]:
-        """(kind, shard, index, term, payload) in the order written. Raises JournalDamaged if they do not fill it."""
+        """Yields (kind, shard, index, term, payload) in order. Raises JournalDamaged if the records do not fill the
+        body."""
         body, at = self.body, 0
         while at < len(body):
             start = at + RECORD.size
@@ -106,7 +107,7 @@ class Frame:
 
 
 class Head(NamedTuple):
-    """The fixed start of a segment."""
+    """The header of a segment."""
 
     salt: bytes
     number: int
@@ -118,7 +119,7 @@ class Head(NamedTuple):
 
     @classmethod
     def decode(cls, data: bytes) -> Head | None:
-        """The head in the first bytes of `data`, None if it is not intact or of another version."""
+        """Returns the header at the start of `data`, or None if it is corrupt or of an unknown version."""
         if len(data) < HEAD_BYTES or crc32(data[: _HEAD.size]) != _U32.unpack_from(data, _HEAD.size)[0]:
             return None
         magic, salt, number, fresh = _HEAD.unpack_from(data)
@@ -130,13 +131,13 @@ class Head(NamedTuple):
 
 
 def stamp_of(salt: bytes, number: int) -> Stamp:
-    """What the frames of segment `number` are known by; whoever does not know the salt cannot tell it."""
+    """Returns the mark and CRC seed of segment `number`, which cannot be predicted without the salt."""
     digest = blake2b(number.to_bytes(8, "little"), key=salt, digest_size=8).digest()
     return digest[:4], int.from_bytes(digest[4:], "little")
 
 
 def encode_frame(stamp: Stamp, offset: int, sequence: int, synced: int, parts: list[bytes]) -> bytes:
-    """The bytes of one frame whose body is the concatenation of `parts`, to lie at `offset` of a segment of `stamp`."""
+    """Encodes the concatenation of `parts` as a frame that is valid at `offset` of the segment with this `stamp`."""
     mark, seed = stamp
     body = b"".join(parts)
     crc = crc32(body, crc32(FRAME_REST.pack(len(body), sequence, synced), seed + offset & 0xFFFFFFFF))
@@ -148,16 +149,16 @@ def segment_path(directory: Path, number: int) -> Path:
 
 
 def list_segments(directory: Path) -> list[tuple[int, Path]]:
-    """(number, path) of every segment file, in order."""
+    """Returns (number, path) for every segment file, in order."""
     found = [(int(path.stem), path) for path in directory.glob(f"*{SUFFIX}") if path.stem.isdigit()]
     return sorted(found)
 
 
 def scan(directory: Path) -> tuple[list[Frame], tuple[Path, int] | None]:
-    """All frames since the newest fresh segment, and file and offset of a torn tail (None: nothing was torn).
+    """Returns all frames since the newest fresh segment, and the file and offset of a torn tail if there is one.
 
     Raises:
-        JournalDamaged: a frame that was synced does not check, or frames are missing.
+        JournalDamaged: a synced frame is corrupt, or frames are missing.
     """
     segments, salt = _current(list_segments(directory))
     frames: list[Frame] = []
@@ -166,34 +167,34 @@ def scan(directory: Path) -> tuple[list[Frame], tuple[Path, int] | None]:
         got, end = _frames_of(path, stamp_of(salt, number), missing)
         frames += got
         if not frames:
-            raise JournalDamaged(path, end, "the oldest segment's first frame does not check")
+            raise JournalDamaged(path, end, "the oldest segment's first frame is corrupt")
         missing = frames[-1].sequence + 1
         if position + 1 == len(segments) or not _continues(*segments[position + 1], salt, missing):
-            return frames, _judge_tail(segments[position:], salt, end, missing)
+            return frames, _classify_tail(segments[position:], salt, end, missing)
     return frames, None
 
 
 def _current(segments: list[tuple[int, Path]]) -> tuple[list[tuple[int, Path]], bytes]:
-    """The segments from the newest fresh one on (all, if the fresh one is gone already), and their salt."""
+    """Returns the segments from the newest fresh one on (all, if that one has been freed), and their salt."""
     head: Head | None = None
     for position in reversed(range(len(segments))):
         head = head_of(*segments[position])
         if head is not None and head.fresh:
             return segments[position:], head.salt
     if segments and head is None:
-        raise JournalDamaged(segments[0][1], 0, f"the oldest segment does not begin with a head {MAGIC.decode()}")
+        raise JournalDamaged(segments[0][1], 0, f"the oldest segment lacks a valid header {MAGIC.decode()}")
     return segments, head.salt if head else b""
 
 
 def head_of(number: int, path: Path) -> Head | None:
-    """A segment's head, None if it does not check or is that of an earlier use."""
+    """Returns a segment's header, or None if it is corrupt or left over from an earlier use of the file."""
     with _opened(path) as data:
         head = Head.decode(data[0:HEAD_BYTES])
     return head if head is not None and head.number == number else None
 
 
 def _continues(number: int, path: Path, salt: bytes, sequence: int) -> bool:
-    """Whether a segment was begun behind the ones before it, with frame `sequence`."""
+    """Returns whether a segment continues the preceding ones, starting with frame `sequence`."""
     head = Head(salt, number, fresh=False)
     if head_of(number, path) != head:
         return False
@@ -203,7 +204,7 @@ def _continues(number: int, path: Path, salt: bytes, sequence: int) -> bool:
 
 
 def _frames_of(path: Path, stamp: Stamp, expected: int | None) -> tuple[list[Frame], int]:
-    """The run of consecutive frames at the start of a segment and the offset behind it."""
+    """Returns the consecutive valid frames at the start of a segment and the offset after them."""
     frames: list[Frame] = []
     at = HEAD_BYTES
     with _opened(path) as data:
@@ -214,9 +215,12 @@ def _frames_of(path: Path, stamp: Stamp, expected: int | None) -> tuple[list[Fra
     return frames, at
 
 
-def _judge_tail(segments: list[tuple[int, Path]], salt: bytes, end: int, missing: int) -> tuple[Path, int] | None:
-    """Raises if a later frame proves that frame `missing`, at `end` of the first of `segments`, was synced; else says
-    what is cut off, if anything is."""
+def _classify_tail(segments: list[tuple[int, Path]], salt: bytes, end: int, missing: int) -> tuple[Path, int] | None:
+    """Classifies the invalid frame `missing` at offset `end` of the first of `segments`.
+
+    Raises JournalDamaged if a later frame proves that it was synced. Otherwise returns the location of the torn tail,
+    or None if the journal ends cleanly.
+    """
     path, at, remnant = segments[0][1], end, False
     for number, later in segments:
         stamp = stamp_of(salt, number)
@@ -224,7 +228,7 @@ def _judge_tail(segments: list[tuple[int, Path]], salt: bytes, end: int, missing
             while (at := data.find(stamp[0], at)) >= 0:
                 frame = _read_frame(later, data, stamp, at)
                 if frame is not None and frame.synced >= missing:
-                    detail = f"frame {missing} is damaged, frame {frame.sequence} says that it was synced"
+                    detail = f"frame {missing} is corrupt, and frame {frame.sequence} shows that it was synced"
                     raise JournalDamaged(path, end, detail)
                 remnant = remnant or frame is not None or (later, at) == (path, end)
                 at += 1

@@ -1,19 +1,13 @@
-"""Snapshots for replicas that are too far behind: the files of the state machine's log, sent in checked chunks.
+"""Snapshot transfer to replicas that are too far behind: the state machine's files, sent in chunks.
 
-The sender asks its source for files (open descriptors, so that merging them away does no harm) and keeps at most
-`WINDOW` chunks unacknowledged. The receiver gathers them in a directory of its own and hands that over when every byte
-has come; until then nothing of the old state is touched. A transfer that stalls, whose link breaks or that the
-follower refuses is dropped and started anew. A follower refuses what its disk has no room for beside the old state: it
-goes on with that, and lags.
+The sender reads from open descriptors, so a merge that deletes the files does no harm, and keeps at most `WINDOW`
+chunks in flight. The receiver writes them to a separate directory and installs it once every byte has arrived; until
+then the old state is untouched. A transfer that stalls, loses its link or is refused is dropped and started again. A
+follower refuses a snapshot that does not fit on its disk next to the old state; it keeps that state and lags.
 
-| message        | fields after (kind, shard)                                        | from     |
-| -------------- | ----------------------------------------------------------------- | -------- |
-| `SNAPSHOT_BEGIN` | transfer, term, index, index_term, [(file name, bytes)]         | leader   |
-| `SNAPSHOT_CHUNK` | transfer, number, file position in the list, offset, data       | leader   |
-| `SNAPSHOT_END`   | transfer, number of chunks                                      | leader   |
-| `SNAPSHOT_ACK`   | transfer, chunks received in order, or -1: stop                 | follower |
-
-Frames carry a CRC; the files' own CRCs are checked when they are opened.
+The leader sends `SnapshotBegin`, the `SnapshotChunk`s and `SnapshotEnd`, and the follower responds to each with a
+`SnapshotAck` (see `respkv.raft.messages`). Frames carry a CRC, and the files' own CRCs are checked when they are
+opened.
 """
 
 from __future__ import annotations
@@ -47,15 +41,15 @@ from respkv.raft.messages import (
 log = structlog.get_logger()
 
 CHUNK_BYTES = 128 << 10
-SYNC_BYTES = 1 << 20  # received and not synced: syncing all of it at the end would stop the node for seconds
+SYNC_BYTES = 1 << 20  # the limit on unsynced data; a single sync at the end would block the node for seconds
 WINDOW = 8
 STALLED_S = 10.0
-INCOMING = ".incoming"  # the end of the name of a receiver's directory
+INCOMING = ".incoming"  # the suffix of a receiver's directory
 _NO_DESCRIPTORS = frozenset({errno.EMFILE, errno.ENFILE})
 
 
 class Source(Protocol):
-    """A snapshot as the state machine's log offers it; each file has a `name`, a descriptor `fd` and a `length`."""
+    """A snapshot provided by the storage engine. Each file has a `name`, a descriptor `fd` and a `length`."""
 
     index: int
     term: int
@@ -65,8 +59,12 @@ class Source(Protocol):
 
 
 class SnapshotSender:
-    """One snapshot on its way to one follower. `finished` once everything was sent and acknowledged (then it is
-    `delivered`), or it failed."""
+    """Sends one snapshot to one follower.
+
+    Attributes:
+        finished: the transfer has ended, successfully or not.
+        delivered: everything was sent and acknowledged.
+    """
 
     def __init__(
         self, shard: int, transfer: int, term: int, source: Source, send: Callable[[Message], bool], now: float
@@ -77,7 +75,7 @@ class SnapshotSender:
         self._shard = shard
         self._transfer = transfer
         self._send = send
-        self._moved_at = now
+        self._progress_at = now
         self._sent = 0
         self._acknowledged = -1
         self._chunks = self._read_chunks()
@@ -91,13 +89,13 @@ class SnapshotSender:
                 yield position, offset, os.pread(file.fd, min(CHUNK_BYTES, file.length - offset), offset)
 
     def acknowledged(self, transfer: int, chunks: int, now: float) -> None:
-        """The follower holds the first `chunks` chunks."""
+        """Handles the follower's acknowledgement of the first `chunks` chunks."""
         if transfer != self._transfer or self.finished:
             return
-        if chunks < 0 or chunks > self._sent + self._ended:  # it gives up, or is out of its mind
+        if chunks < 0 or chunks > self._sent + self._ended:  # the follower aborts, or acknowledges too much
             self.stop()
             return
-        self._moved_at = now
+        self._progress_at = now
         self._acknowledged = chunks
         self._advance()
 
@@ -105,7 +103,7 @@ class SnapshotSender:
         while self._sent - self._acknowledged < WINDOW and not self._ended:
             try:
                 chunk = next(self._chunks, None)
-            except OSError as error:  # the next one begins with files that have been verified anew
+            except OSError as error:  # the files are verified again before the next attempt
                 log.warning("snapshot_unreadable", shard=self._shard, error=str(error))
                 self.stop()
                 return
@@ -121,7 +119,7 @@ class SnapshotSender:
             self.stop()
 
     def tick(self, now: float) -> None:
-        if not self.finished and now - self._moved_at > STALLED_S:
+        if not self.finished and now - self._progress_at > STALLED_S:
             log.warning("snapshot_stalled", shard=self._shard)
             self.stop()
 
@@ -140,14 +138,14 @@ class _Incoming:
     fds: list[int]
     lengths: list[int]
     received: int = 0
-    position: int = 0  # of the file, and the offset in it, from which the next chunk has to be
+    position: int = 0  # the index of the file that the next chunk must belong to
     offset: int = 0
     unsynced_bytes: int = 0
 
     def __post_init__(self) -> None:
-        self.moved(0)
+        self.advance(0)
 
-    def moved(self, count: int) -> None:
+    def advance(self, count: int) -> None:
         self.offset += count
         while not self.complete and self.offset == self.lengths[self.position]:
             self.position, self.offset = self.position + 1, 0
@@ -158,8 +156,11 @@ class _Incoming:
 
 
 class SnapshotReceiver:
-    """Gathers one snapshot at a time in `directory`; `install(index, term)` is called when it is complete and
-    synced. `room_bytes` tells how much it may write; that is asked again as it comes, as others write, too."""
+    """Receives one snapshot at a time into `directory`.
+
+    `install(index, term)` is called when the snapshot is complete and synced. `room_bytes` returns how much may still
+    be written. It is called repeatedly during a transfer, because other writers use the disk too.
+    """
 
     def __init__(
         self,
@@ -180,11 +181,11 @@ class SnapshotReceiver:
 
     @property
     def busy(self) -> bool:
-        """Whether a snapshot is on its way here."""
+        """Whether a snapshot is being received."""
         return self._incoming is not None
 
     def receive(self, peer: str, message: SnapshotMessage, applied: int) -> None:
-        """Takes a message of the leader. Raises OSError from the disk, unless that is only full."""
+        """Handles a leader's message. Raises OSError for a disk error other than lack of space or descriptors."""
         transfer = message.transfer
         if message.kind == SNAPSHOT_BEGIN:
             self._begin(peer, message, applied)
@@ -192,7 +193,7 @@ class SnapshotReceiver:
         incoming = self._incoming
         if incoming is None or (incoming.peer, incoming.transfer) != (peer, transfer):
             self._answer(peer, transfer, -1)
-        elif incoming.index <= applied:  # another leader was faster: never go back
+        elif incoming.index <= applied:  # the replica has caught up from another leader and must not go back
             self._answer(peer, transfer, -1)
             self.drop()
         elif message.kind == SNAPSHOT_CHUNK:
@@ -201,7 +202,7 @@ class SnapshotReceiver:
             self._end(incoming, message.chunks)
 
     def outrun(self, applied: int) -> None:
-        """Forgets a transfer that has become pointless: its leader is none any more, and another one was faster."""
+        """Drops a transfer that has become obsolete because the replica has caught up from another leader."""
         if self._incoming is not None and self._incoming.index <= applied:
             self.drop()
 
@@ -246,7 +247,7 @@ class SnapshotReceiver:
             return
         incoming.received += 1
         incoming.unsynced_bytes += len(data)
-        incoming.moved(len(data))
+        incoming.advance(len(data))
         if incoming.unsynced_bytes >= SYNC_BYTES or incoming.position > position:
             self._disk.sync(fd)
             incoming.unsynced_bytes = 0
@@ -268,14 +269,17 @@ class SnapshotReceiver:
         self._answer(incoming.peer, incoming.transfer, chunks + 1)
 
     def _has_room(self, incoming: _Incoming, needed_bytes: int = 0) -> bool:
-        """Whether the disk has room for so much more; if not, `incoming` was refused."""
+        """Returns whether `needed_bytes` more fit on the disk. If not, it refuses the transfer."""
         room = self._room_bytes()
         if needed_bytes > room:
-            self._refuse(incoming, f"{needed_bytes} bytes to come, room for {max(0, room)}")
+            self._refuse(incoming, f"{needed_bytes} more bytes are needed, but only {max(0, room)} are available")
         return needed_bytes <= room
 
     def _refuse_for(self, error: OSError, incoming: _Incoming) -> None:
-        """Raises an `error` that says something against the disk. Of a sync each does: what it lost nobody knows."""
+        """Refuses the transfer if `error` is a lack of space or descriptors, and raises it otherwise.
+
+        Sync errors never come here: it is unknown what a failed sync lost, so they always propagate.
+        """
         if not is_no_room(error) and error.errno not in _NO_DESCRIPTORS:
             raise error
         self._refuse(incoming, str(error))
@@ -289,7 +293,7 @@ class SnapshotReceiver:
         self._send(peer, SnapshotAck(SNAPSHOT_ACK, self._shard, transfer, chunks))
 
     def drop(self, peer: str | None = None) -> None:
-        """Forgets the transfer under way (if it is from `peer`) and what it has left on the disk."""
+        """Aborts the transfer in progress and deletes its files. With `peer`, only a transfer from that node."""
         incoming = self._incoming
         if incoming is not None and peer in (None, incoming.peer):
             for fd in incoming.fds:
@@ -300,9 +304,9 @@ class SnapshotReceiver:
 
 
 def remove_leftovers(directory: Path) -> None:
-    """Removes what transfers of an earlier process have left in the node's `directory`.
+    """Deletes the incomplete snapshots that an earlier process left in the node's `directory`.
 
-    To be called once that is locked and before anything is allocated in it: they may have filled the disk.
+    Call it once the directory is locked and before anything is allocated in it, because they may have filled the disk.
     """
     for left in directory.glob(f"*{INCOMING}"):
         shutil.rmtree(left)

@@ -19,14 +19,14 @@ SHAPES: Final[dict[int, type[Message]]] = {
     messages.PREVOTE: messages.Prevote,
     messages.PREVOTED: messages.Prevoted,
     messages.TIMEOUT_NOW: messages.TimeoutNow,
-    messages.ASIDE: messages.Aside,
+    messages.ASIDE: messages.Stopping,
     messages.SNAPSHOT_BEGIN: messages.SnapshotBegin,
     messages.SNAPSHOT_CHUNK: messages.SnapshotChunk,
     messages.SNAPSHOT_END: messages.SnapshotEnd,
     messages.SNAPSHOT_ACK: messages.SnapshotAck,
     messages.INTRODUCE: messages.Introduce,
     messages.INTRODUCED: messages.Introduced,
-    messages.PATIENCE: messages.Patience,
+    messages.EXTEND_TIMEOUT: messages.ExtendTimeout,
 }
 
 _BYTES: Final = (bytes,)

@@ -260,7 +260,7 @@ def identities(rng: Random) -> None:
             content = b"%08x %s" % (crc32(body), body)
         (path / "identity").write_bytes(content)
         identity = Identity(path, Disk())
-        assert identity.life
+        assert identity.incarnation
         assert identity.met(0, "n2") is None or isinstance(identity.met(0, "n2"), str)
     finally:
         shutil.rmtree(path)

@@ -1,14 +1,14 @@
-"""`python -m tests.sim`: runs seeds for a time, or one seed with its story, or the search for planted mistakes.
+"""The command line of the deterministic cluster simulation.
 
-    python -m tests.sim                        new seeds for SECONDS (default 60), from SEED (default: by the clock)
-    python -m tests.sim seeds 0 500            these seeds
-    python -m tests.sim replay 57 [a,b]        one seed twice: the same trace? then its story (of these nodes)
-    python -m tests.sim regressions            the seeds in seeds.txt
-    python -m tests.sim mutations [name ...]   how many seeds each planted mistake survives; `known`: from where it
-                                               was found before
-    python -m tests.sim planted NAME           the story of a seed that finds one
+    python -m tests.sim                        run seeds for SECONDS (default 60), starting at SEED (default: the time)
+    python -m tests.sim seeds 0 500            run this range of seeds
+    python -m tests.sim replay 57 [a,b]        run one seed twice, compare the traces and print the event log
+    python -m tests.sim regressions            run the seeds in seeds.txt
+    python -m tests.sim mutations [name ...]   search for a seed that detects each planted bug
+    python -m tests.sim mutations known        the same search, starting at the recorded seeds
+    python -m tests.sim planted NAME           print the event log of a seed that detects this bug
 
-Ends with status 1 if something was found.
+The exit status is 1 if an invariant is violated or a planted bug goes undetected.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ SEEDS = Path(__file__).with_name("seeds.txt")
 
 
 def fix_hashing() -> None:
-    """Starts over with a fixed PYTHONHASHSEED: sets of text must have one order for a seed to replay exactly."""
+    """Restarts the process with a fixed PYTHONHASHSEED. Exact replay needs a fixed order in sets of strings."""
     if os.environ.get("PYTHONHASHSEED") != "0":
         environment = {**os.environ, "PYTHONHASHSEED": "0"}
         os.execve(sys.executable, [sys.executable, "-m", "tests.sim", *sys.argv[1:]], environment)
 
 
 def regressions() -> list[int]:
-    """The seeds that once found something."""
+    """Returns the seeds that have found a bug before."""
     lines = SEEDS.read_text().splitlines()
     return [int(line.split()[0]) for line in lines if line.strip() and not line.startswith("#")]
 
 
 def run_all(seeds: Iterable[int], seconds: float = float("inf")) -> int:
-    """Runs seeds until the time is up or one fails; says what was done. Returns the exit status."""
+    """Runs seeds until the time is up or one fails, prints a summary, and returns the exit status."""
     end = time.monotonic() + seconds
     counts: Counter[str] = Counter()
     done = operations = 0

@@ -1,7 +1,7 @@
-"""Clients of the simulated nodes: real connections (`respkv.server.clients.connection`) on transports that lead here.
+"""Simulated clients, which use real connections (`respkv.server.clients.connection`) over an in-memory transport.
 
-A client sends some commands at once, waits for all replies, thinks, and goes on; it changes its node when that ends,
-when a reply does not come for long, and now and then. What it sent and was told is its history.
+A client sends a pipeline of commands, waits for all replies, pauses, and repeats. It switches to another node when its
+node dies, when a reply times out, and occasionally at random. Its commands and replies are recorded in the history.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 LATENCY_S = (0.0001, 0.001)
 WATCH_AND_GET = 2
-PATIENCE_S = 4.0  # beyond the time that the server allows itself
+TIMEOUT_MARGIN_S = 4.0  # added to the server's own timeout
 
 
 class Transport:
@@ -59,7 +59,7 @@ class Transport:
 
 
 class Client:
-    """One client. `node` is the one it is connected to, None while it looks for another."""
+    """One client. `node` is the node that it is connected to, or None while it is reconnecting."""
 
     def __init__(self, world: World, number: int) -> None:
         self.world = world
@@ -70,8 +70,8 @@ class Client:
         self._replies: list[Any] = []
         self._unsent: list[bytes] = []
         self._life = 0
-        self._hears_at = 0.0
-        self._guarded = (0.0, 0.0)  # since when a key is watched, and when its transaction was sent
+        self._receives_at = 0.0
+        self._guarded = (0.0, 0.0)  # when the key was watched, and when the transaction was sent
         self._epoch = 0
         self._connection: Connection | None = None
         self._reader = hiredis.Reader()
@@ -88,23 +88,23 @@ class Client:
     # -- connecting
 
     def lost(self, life: int) -> None:
-        """The node's process has ended: nobody knows what became of what is open."""
+        """Handles the end of the node's process. The outcome of outstanding commands stays unknown."""
         if self.node is not None and self._life < life:
             self._leave()
 
     def _leave(self) -> None:
         self._epoch += 1
         if self.node is not None and self.node.up:
-            self._note_given_back(self.waiting)
+            self._note_abandoned_pops(self.waiting)
         self.waiting, self._replies, self._unsent = [], [], []
         if self.node is not None and self.node.up and self.node.life == self._life and self._connection is not None:
             self.world.at(self.world.now, self.node, partial(self._connection.connection_lost, None))
         self.node = self._connection = None
         self._later(self._rng.uniform(0.01, 0.1), self._go)
 
-    def _note_given_back(self, operations: list[Operation]) -> None:
-        """Nobody waits for their replies any more."""
-        self.world.given_back += [op for op in operations if op.args[0] in BLOCKING and op.args[0] != b"BLMOVE"]
+    def _note_abandoned_pops(self, operations: list[Operation]) -> None:
+        """Records the abandoned blocking pops, whose items the server may push back."""
+        self.world.abandoned_pops += [op for op in operations if op.args[0] in BLOCKING and op.args[0] != b"BLMOVE"]
 
     def connect(self) -> bool:
         """Chooses a node that accepts clients; returns False if there is none."""
@@ -128,8 +128,8 @@ class Client:
         if self.node is None and not self.connect():
             self._later(0.1, self._go)
             return
-        count = self._rng.randint(1, self.world.scenario.burst_max)
-        may_wait = self.number > 0  # somebody has to bring what others wait for
+        count = self._rng.randint(1, self.world.scenario.pipeline_max)
+        may_wait = self.number > 0  # client 0 never blocks, so that it can push what the others wait for
         self.send([self.world.workload.command(self._rng, may_wait=may_wait) for _ in range(count)])
 
     def send(self, commands: list[list[bytes]]) -> None:
@@ -138,18 +138,18 @@ class Client:
         self.waiting = [world.history.invoke(self.number, args, world.now, session) for args in commands]
         self._unsent = _chunks(commands)
         self._send_next()
-        patience_s = world.timeout_ms / 1000 + PATIENCE_S + sum(map(_wait_s, commands))
-        if patience_s < FOREVER:
-            self._later(patience_s, partial(self._impatient, len(world.history.operations)))
+        timeout_s = world.timeout_ms / 1000 + TIMEOUT_MARGIN_S + sum(map(_wait_s, commands))
+        if timeout_s < FOREVER:
+            self._later(timeout_s, partial(self._time_out, len(world.history.operations)))
 
     def _send_next(self) -> None:
         at = self.world.now + self._rng.uniform(*LATENCY_S)
         self.world.at(at, self.node, partial(self._arrive, self._epoch, self._unsent.pop(0)))
 
-    def _ponder(self) -> None:
-        """A key is watched, and its value known: what follows from it is sent now or a little later."""
-        now, ponder_s = self.world.now, self.world.scenario.ponder_s
-        sends_at = now + self._rng.random() * ponder_s if ponder_s else now
+    def _send_after_watch(self) -> None:
+        """Sends the transaction, now or after a delay, once WATCH and the GET of its key have been answered."""
+        now, watch_delay_s = self.world.now, self.world.scenario.watch_delay_s
+        sends_at = now + self._rng.random() * watch_delay_s if watch_delay_s else now
         self._guarded = now, sends_at
         if sends_at > now:
             self._later(sends_at - now, self._send_next)
@@ -164,23 +164,23 @@ class Client:
             self._connection.connection_made(Transport(partial(self._receive, epoch)))  # type: ignore[arg-type]
         self._connection.data_received(data)
 
-    def _impatient(self, then: int) -> None:
+    def _time_out(self, then: int) -> None:
         if self.waiting and self.waiting[-1] is self.world.history.operations[then - 1]:
             self._leave()
 
     def _receive(self, epoch: int, data: bytes) -> None:
-        """In the order in which it was sent."""
-        self._hears_at = max(self._hears_at, self.world.now + self._rng.uniform(*LATENCY_S))
-        self.world.at(self._hears_at, None, partial(self._hear, epoch, data))
+        """Delivers the server's output to the client after a delay, preserving its order."""
+        self._receives_at = max(self._receives_at, self.world.now + self._rng.uniform(*LATENCY_S))
+        self.world.at(self._receives_at, None, partial(self._on_reply, epoch, data))
 
-    def _hear(self, epoch: int, data: bytes) -> None:
+    def _on_reply(self, epoch: int, data: bytes) -> None:
         if epoch != self._epoch:
             return
         self._reader.feed(data)
         while self.waiting and (reply := self._reader.gets()) is not False:
             self._replies.append(reply)
             if len(self._replies) == WATCH_AND_GET and _watches(self.waiting[0].args):
-                self._ponder()
+                self._send_after_watch()
             if len(self._replies) < len(_sent(self.waiting[0].args)):
                 continue
             operation, replies, self._replies = self.waiting.pop(0), self._replies, []
@@ -194,13 +194,13 @@ class Client:
     def _complete(self, operation: Operation, reply: Any) -> None:
         error = isinstance(reply, Exception)
         if error and operation.args[0] in CLEARS and len(self.world.topology.shards) > 1:
-            return  # some shards may have done it
+            return  # some shards may have been flushed, so the outcome is unknown
         operation.complete(self.world.now, reply_of(operation.args, str(reply) if error else reply, error=error))
         if operation.outcome == "unknown":
-            self._note_given_back([operation])
+            self._note_abandoned_pops([operation])
 
     def _complete_transaction(self, operation: Operation, replies: list[Any]) -> None:
-        """A transaction that was called off has told what the watched key was, and no more."""
+        """Records a transaction's result. An aborted one is recorded as just the read of its watched key."""
         result, now = replies[-1], self.world.now
         is_guarded = operation.args[1] != b"" and not isinstance(replies[0], Exception)
         has_read = is_guarded and not isinstance(replies[1], Exception)
@@ -222,7 +222,7 @@ class Client:
         elif is_guarded:
             operation.complete(now, Failure("EXECABORT"))
         else:
-            raise Broken(f"a transaction that watches nothing was called off: {operation}")
+            raise Broken(f"a transaction that watches nothing was aborted: {operation}")
 
 
 RUN_ALL = b"""
@@ -240,7 +240,7 @@ RUN_ALL = b"""
 
 
 def _wait_s(args: Sequence[bytes]) -> float:
-    """For how long a command may wait for a key."""
+    """Returns how long a command may block."""
     return float(args[-1]) or FOREVER if args[0] in BLOCKING else 0.0
 
 
@@ -249,7 +249,7 @@ def _watches(args: Sequence[bytes]) -> bool:
 
 
 def _chunks(commands: list[list[bytes]]) -> list[bytes]:
-    """The commands as they are sent: what was watched and read is heard before the transaction goes."""
+    """Encodes the commands, split wherever the client must wait for WATCH and GET before it sends a transaction."""
     chunks = [b""]
     for args in commands:
         for number, words in enumerate(_sent(args)):
@@ -260,7 +260,7 @@ def _chunks(commands: list[list[bytes]]) -> list[bytes]:
 
 
 def _sent(args: Sequence[bytes]) -> list[Sequence[bytes]]:
-    """The commands that one operation consists of."""
+    """Returns the commands that one operation consists of."""
     if args[0] == b"SCRIPT":
         keys = keys_of(args)
         return [[b"EVAL", RUN_ALL, b"%d" % len(keys), *keys, *args[2:]]]

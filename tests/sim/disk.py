@@ -1,13 +1,13 @@
-"""A disk that forgets: what was written is readable at once, and durable once it was synced.
+"""A simulated disk on which writes are readable immediately and durable only after a sync.
 
-The real files (in memory, see `directory`) are the page cache: whoever reads or maps them sees every write. Beside
-them this keeps what a loss of power would leave: each file's synced content, the writes since, and the names as of the
-last sync of their directory with the changes since. Losing power keeps, of each page, some beginning of the writes to
-it, maybe a torn one at the end; of the changes of names, some beginning (a journalling file system's order), and
-`sync_dir` keeps all changes up to the last one in that directory. A killed process loses nothing.
+Real files (in memory, see `directory`) act as the page cache, so every reader sees every write. In addition the disk
+tracks what would survive a power loss: each file's synced content and the writes since, and the directory entries as of
+their last sync and the changes since. A power loss keeps a prefix of the writes to each page, the last of which may be
+torn. It keeps a prefix of the directory changes, as a journaling file system does; `sync_dir` makes all changes durable
+up to the last one in that directory. Killing the process loses nothing.
 
-Faults on demand: the process dies at the n-th call from now; a call fails with ENOSPC or EIO. After a failed sync the
-written pages count as clean, as they do in Linux: they stay readable, and no later sync writes them.
+Faults can be injected: the process dies at the n-th call from now, or a call fails with ENOSPC or EIO. After a failed
+sync the written pages count as clean, as in Linux: they stay readable, and no later sync writes them.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ Image = dict[str, bytes]  # the content of each file, by relative path
 
 
 class Died(BaseException):
-    """The process ends here. Not an `Exception`, as nothing in a process can catch its own end."""
+    """Ends the simulated process. It is not an `Exception`, so that the code under test cannot catch it."""
 
 
 class Injected(OSError):
-    """An error that the simulation made."""
+    """An injected disk error."""
 
 
 def directory(fallback: Path | None = None) -> Path:
-    """Where simulated disks live: memory, if there is any that looks like a file system."""
+    """Returns the directory for simulated disks, on a memory file system if there is one."""
     shm = Path("/dev/shm")
     return (shm if shm.is_dir() and os.access(shm, os.W_OK) else fallback or Path("/tmp")) / f"respkv-sim-{os.getpid()}"
 
 
 class _File:
-    """One file's durable content, and what was done to it since: (number, offset, data) or (number, new size, None)."""
+    """One file's durable content and its unsynced changes: (number, offset, data) or (number, new size, None)."""
 
     __slots__ = ("durable", "pending")
 
@@ -49,7 +49,7 @@ class _File:
         self.pending: list[tuple[int, int, bytes | None]] = []
 
     def settle(self, up_to: int) -> None:
-        """Everything up to number `up_to` is durable."""
+        """Makes all changes up to number `up_to` durable."""
         count = 0
         for number, at, data in self.pending:
             if number > up_to:
@@ -59,7 +59,7 @@ class _File:
         del self.pending[:count]
 
     def after_power_loss(self, rng: random.Random, page_bytes: int) -> bytes:
-        """What is left. Pages are written back on their own, each as it was at some moment; sizes change in order."""
+        """Returns the content after a power loss. Pages are written back independently; sizes change in order."""
         content, keep = bytearray(self.durable), rng.choice((0.0, 0.5, 0.5, 0.9, 1.0))
         sizes = [number for number, _, data in self.pending if data is None]
         size_until = sizes[: rng.randint(0, len(sizes))][-1:] or [-1]
@@ -101,14 +101,14 @@ Change = tuple[str, str, object]  # ("set", path, file), ("rename", old, new), (
 
 
 class SimDisk(Disk):
-    """The disk of one node, below `root`."""
+    """The disk of one node, stored under `root`."""
 
     def __init__(self, root: Path, rng: random.Random, page_bytes: int = 4096) -> None:
         self.root = root
         self.dies_in = 0
         self.fails: dict[str, int] = {}
-        self.hurt = False  # a call has failed in the life of this process
-        self.is_bad = False  # something on it is not what was written
+        self.has_failed = False  # a call has failed since this process started
+        self.is_corrupt = False  # stored data has been corrupted
         self._rng = rng
         self._page_bytes = page_bytes
         self._number = 0
@@ -119,7 +119,7 @@ class SimDisk(Disk):
         root.mkdir(parents=True, exist_ok=True)
 
     def free_bytes(self, directory: Path) -> int:
-        """It never is full by itself."""
+        """Returns a huge value: this disk is full only when a fault is injected."""
         return 1 << 50
 
     # -- faults
@@ -133,14 +133,14 @@ class SimDisk(Disk):
         if left is not None:
             if left <= 1:
                 del self.fails[kind]
-                self.hurt = True
+                self.has_failed = True
                 code = errno.ENOSPC if kind == "write" else errno.EIO
                 raise Injected(code, os.strerror(code))
             self.fails[kind] = left - 1
 
     def spoil(self, path: Path, at: int) -> None:
-        """One byte of a file is another one, and nobody is told."""
-        self.is_bad = True
+        """Silently flips one bit of a file."""
+        self.is_corrupt = True
         with path.open("r+b") as file:
             file.seek(at)
             (byte,) = file.read(1)
@@ -151,15 +151,15 @@ class SimDisk(Disk):
             durable[at] ^= 4
 
     def process_ends(self) -> None:
-        """Closes what the process has left open."""
+        """Closes the descriptors that the process left open and cancels pending faults."""
         self.dies_in = 0
-        self.hurt = False
+        self.has_failed = False
         self.fails.clear()
         for fd in list(self._fds):
             self.close(fd)
 
     def lose_power(self) -> None:
-        """The real files become what a power cut leaves. The process has ended before."""
+        """Replaces the real files with what a power loss leaves. The process must have ended."""
         rng = self._rng
         kept = rng.choice((0, len(self._changes), rng.randint(0, len(self._changes))))
         self._settle_names(self._changes[:kept])
@@ -176,13 +176,13 @@ class SimDisk(Disk):
             file.pending = []
 
     def image(self) -> Image:
-        """A copy of all files. The process has ended before."""
+        """Returns a copy of all files. The process must have ended."""
         return {
             os.path.relpath(name, self.root): Path(name).read_bytes() for name in self._names if Path(name).exists()
         }
 
     def install(self, image: Image) -> None:
-        """Replaces all files by those of `image`, durably. The process has ended before."""
+        """Durably replaces all files with those of `image`. The process must have ended."""
         for child in self.root.iterdir():
             shutil.rmtree(child) if child.is_dir() else child.unlink()
         self._names, self._changes = {}, []
@@ -194,7 +194,7 @@ class SimDisk(Disk):
             file.durable = bytearray(content)
         self._durable_names = dict(self._names)
 
-    # -- names
+    # -- directory entries
 
     def _change(self, change: Change) -> None:
         self._changes.append(change)
@@ -240,11 +240,11 @@ class SimDisk(Disk):
         self._fds[fd].pending.append((self._number, at, data))
 
     def begin_sync(self) -> int:
-        """An fdatasync begins: what is written from now on need not be covered by it."""
+        """Marks the start of an fdatasync, which need not cover later writes."""
         return self._number
 
     def sync(self, fd: int, begun: int | None = None) -> None:
-        """An fdatasync, of what was there when `begun` was taken (default: now), has ended."""
+        """Completes an fdatasync of the writes made before `begin_sync` returned `begun` (default: all writes)."""
         file = self._fds.get(fd)
         if file is None:
             raise OSError(errno.EBADF, os.strerror(errno.EBADF))
@@ -281,7 +281,7 @@ class SimDisk(Disk):
 
 
 def _rename(names: dict[str, _File], changes: Iterable[Change]) -> None:
-    """Does to a table of names what the changes say; a directory takes along what is in it."""
+    """Applies directory changes to a table of paths. Renaming a directory moves its contents."""
     for kind, one, other in changes:
         if kind == "set":
             assert isinstance(other, _File)

@@ -1,4 +1,4 @@
-"""What goes wrong, one thing at a time, by the weights of the scenario."""
+"""The faults that the simulation injects, chosen one at a time by the weights of the scenario."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Fault = Callable[[World, random.Random], None]
 
 
 def disturb(world: World, rng: random.Random) -> None:
-    """One thing happens."""
+    """Injects one randomly chosen fault."""
     weights = world.scenario.faults
     (name,) = rng.choices(list(weights), list(weights.values()))
     if name in _FAULTS:
@@ -25,7 +25,7 @@ def disturb(world: World, rng: random.Random) -> None:
 
 
 def _some_node(world: World, rng: random.Random) -> SimNode | None:
-    """A node that runs; a leader as often as not."""
+    """Returns a running node, preferring a leader half of the time."""
     up = world.up()
     leaders = [node for node in up if any(replica.group.leader for replica in node.replicas.values())]
     chosen = leaders if leaders and rng.random() < 0.5 else up
@@ -56,7 +56,7 @@ def _one_way_cut(world: World, rng: random.Random) -> None:
 
 
 def _bridge(world: World, rng: random.Random) -> None:
-    """Two halves that hear one node in common."""
+    """Partitions the cluster into two halves that share one node."""
     names = list(world.names)
     rng.shuffle(names)
     middle, rest = names[0], names[1:]
@@ -65,8 +65,8 @@ def _bridge(world: World, rng: random.Random) -> None:
     world.network.partition(one + middle, middle + other, notice=rng.random() < 0.5)
 
 
-def _lonely_leader(world: World, rng: random.Random) -> None:
-    """Nobody hears a leader any more, nor it them, and nobody is told."""
+def _isolated_leader(world: World, rng: random.Random) -> None:
+    """Silently isolates a leader in both directions."""
     leaders = [node for node in world.up() if any(replica.group.leader for replica in node.replicas.values())]
     if leaders:
         one = rng.choice(leaders).name
@@ -74,7 +74,7 @@ def _lonely_leader(world: World, rng: random.Random) -> None:
 
 
 def _leader_in_a_minority(world: World, rng: random.Random) -> None:
-    """A leader keeps one follower, and cannot commit if that is not enough."""
+    """Partitions a leader with one follower. It cannot commit unless those two are a majority."""
     leaders = [node for node in world.up() if any(replica.group.leader for replica in node.replicas.values())]
     if leaders:
         one = rng.choice(leaders).name
@@ -82,9 +82,11 @@ def _leader_in_a_minority(world: World, rng: random.Random) -> None:
         world.network.partition(kept, "".join(name for name in world.names if name not in kept), notice=False)
 
 
-def _short_reigns(world: World, rng: random.Random) -> None:
-    """This leader and each of the next, the moment it is elected, is heard by one follower alone: all that they do is
-    to leave entries behind that nobody commits."""
+def _short_terms(world: World, rng: random.Random) -> None:
+    """Lets this leader, and each of the next few as soon as it is elected, reach only one follower.
+
+    Each of them leaves uncommitted entries behind.
+    """
     reigns = iter(range(rng.randint(2, 6)))
 
     def cut_short(leader: SimNode) -> None:
@@ -107,7 +109,7 @@ def _nothing(node: SimNode) -> None: ...
 
 
 def _leader_and_follower(world: World, rng: random.Random) -> tuple[str, str] | None:
-    """A leader and another node, if nothing is cut."""
+    """Returns a leader and another node, or None if there is no leader or a link is already cut."""
     leaders = [node for node in world.up() if any(replica.group.leader for replica in node.replicas.values())]
     if not leaders or world.network.cut:
         return None
@@ -116,7 +118,7 @@ def _leader_and_follower(world: World, rng: random.Random) -> tuple[str, str] | 
 
 
 def _half_deaf_leader(world: World, rng: random.Random) -> None:
-    """Nobody hears a leader any more, and it hears one node, of which something may still be on its way."""
+    """Drops everything that a leader sends. It still receives from one node, whose messages may be in flight."""
     if pair := _leader_and_follower(world, rng):
         leader, heard = pair
         for name in world.names.replace(leader, ""):
@@ -124,13 +126,13 @@ def _half_deaf_leader(world: World, rng: random.Random) -> None:
 
 
 def _deaf_follower(world: World, rng: random.Random) -> None:
-    """A node hears all others but the leader."""
+    """Drops the leader's messages to one follower."""
     if pair := _leader_and_follower(world, rng):
         world.network.cut_off(*pair, notice=False, both=False)
 
 
-def _lonely_follower(world: World, rng: random.Random) -> None:
-    """A node that does not lead hears nobody, or is heard by nobody, or both."""
+def _isolated_follower(world: World, rng: random.Random) -> None:
+    """Isolates a follower in one direction or both."""
     followers = [n for n in world.up() if not any(replica.group.leader for replica in n.replicas.values())]
     if len(followers) == len(world.names) - 1 and not world.network.cut:
         one = rng.choice(followers).name
@@ -166,7 +168,7 @@ def _power_everywhere(world: World, rng: random.Random) -> None:
 
 
 def _die_at_a_step(world: World, rng: random.Random) -> None:
-    """Somewhere in what the process does with its disk next."""
+    """Kills a node at one of its next disk operations."""
     node = _some_node(world, rng)
     if node is not None:
         node.dies_by_power = rng.random() < 0.6
@@ -176,11 +178,11 @@ def _die_at_a_step(world: World, rng: random.Random) -> None:
 def _start(world: World, rng: random.Random) -> None:
     down = [node for node in world.nodes.values() if not node.up]
     for node in rng.sample(down, rng.randint(0, len(down))):
-        if node.own_directory is not None and rng.random() < 0.7:  # or the mistake is made again
+        if node.own_directory is not None and rng.random() < 0.7:  # otherwise the mistake is repeated
             correct(node)
         if rng.random() < 0.1:
             node.dies_by_power = True
-            node.disk.dies_in = rng.randint(1, 40)  # on the way up
+            node.disk.dies_in = rng.randint(1, 40)  # during startup
         node.start()
 
 
@@ -193,7 +195,7 @@ def _pause(world: World, rng: random.Random) -> None:
 def _transfer(world: World, rng: random.Random) -> None:
     for node in world.up():
         for replica in node.replicas.values():
-            if replica.group.leader and not node.stands:
+            if replica.group.leader and not node.is_paused:
                 others = [name for name in replica.shard.replicas if name != node.name]
                 world.act(node, partial(replica.group.transfer, rng.choice(others)))
 
@@ -214,8 +216,8 @@ def _disk_error(world: World, rng: random.Random) -> None:
         node.disk.fails[rng.choice(("sync", "sync", "write", "rename", "create"))] = rng.randint(1, 20)
 
 
-def _damage(world: World, rng: random.Random) -> None:
-    """A record that is in use is not what was written."""
+def _corrupt_record(world: World, rng: random.Random) -> None:
+    """Corrupts a live record on disk."""
     node = world.bad_disk
     if not node.up:
         return
@@ -244,13 +246,13 @@ _FAULTS: dict[str, Fault] = {
     "wall clock": _wall_clock,
     "slow disk": _slow_disk,
     "disk error": _disk_error,
-    "damage": _damage,
+    "corruption": _corrupt_record,
     "flaky link": _flaky_link,
-    "lonely leader": _lonely_leader,
+    "isolated leader": _isolated_leader,
     "leader in a minority": _leader_in_a_minority,
     "half-deaf leader": _half_deaf_leader,
     "deaf follower": _deaf_follower,
-    "lonely follower": _lonely_follower,
-    "short reigns": _short_reigns,
+    "isolated follower": _isolated_follower,
+    "short terms": _short_terms,
     **MISTAKES,
 }

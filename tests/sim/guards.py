@@ -1,7 +1,7 @@
-"""What WATCH promises beyond linearizability: nobody writes the key between WATCH and EXEC, not even the same again.
+"""Checks WATCH beyond linearizability: any write between WATCH and EXEC aborts, even one of the same value.
 
-To the model a transaction is one moment, with what its watched key held then. A key that was written and has its old
-value back looks the same; who has watched it must be told.
+The model treats a transaction as one instant and sees only the watched key's value at that time. It cannot detect a key
+that was changed and changed back, so this module checks that case separately.
 """
 
 from __future__ import annotations
@@ -12,14 +12,13 @@ from dataclasses import dataclass
 from tests.sim import model
 from tests.sim.linearizable import Operation
 
-# What writes its keys whatever is there, unless it fails.
+# The commands that always write their keys unless they fail.
 _WRITES = frozenset((b"APPEND", b"DECR", b"DECRBY", b"GETSET", b"INCR", b"INCRBY", b"MSET"))
 
 
 @dataclass(frozen=True, slots=True)
 class Guard:
-    """The transaction `operation` was run although its client had watched `key` since `watched_at` at the latest, and
-    sent EXEC at `sent_at` at the earliest."""
+    """An executed transaction whose client watched `key` by `watched_at` and sent EXEC no earlier than `sent_at`."""
 
     key: bytes
     watched_at: float
@@ -28,13 +27,13 @@ class Guard:
 
 
 def broken(guards: Iterable[Guard], operations: Iterable[Operation]) -> Iterator[str]:
-    """Says which transactions were run although somebody has certainly written their key in between."""
+    """Yields a report for each transaction that was executed although its key was certainly written after WATCH."""
     writes = [operation for operation in operations if _has_written(operation)]
     for guard in guards:
         for write in writes:
             is_between = guard.watched_at < write.invoked and write.completed < guard.sent_at
             if is_between and guard.key in model.keys_of(write.args):
-                yield f"a watched key was written and its transaction run:\n  {write}\n> {guard.operation}"
+                yield f"EXEC succeeded although its watched key was written:\n  {write}\n> {guard.operation}"
                 break
 
 

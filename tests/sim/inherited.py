@@ -1,8 +1,8 @@
-"""Journals as an upgrade from version 0.1.0 finds them: with entries that hold commands and that nobody has applied.
+"""Creates journals as an upgrade from version 0.1.0 finds them, with unapplied entries that contain commands.
 
-A majority has all of them, the others have some beginning. So whoever leads first commits them, and every replica runs
-their commands (`respkv.shard.state.legacy`). In the history they are operations of a client of that time, with the
-replies that the model knows.
+A majority has all these entries and the other replicas have a prefix. The first leader therefore commits them, and
+every replica executes their commands (`respkv.shard.state.legacy`). The history records them as operations of an
+earlier client, with the replies that the model predicts.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ if TYPE_CHECKING:
     from tests.sim.node import SimNode
     from tests.sim.world import World
 
-ENTRIES = 12  # per shard, about
+ENTRIES = 12  # approximately, per shard
 COMMANDS_MAX = 5
 _OLD_S = 1.0  # how long ago the first was proposed
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class _Entry:
-    """One entry of that version: as a command of the log, or as the head and the value of a long one."""
+    """One entry of version 0.1.0: an ordinary command, or the head and value of a large one."""
 
     def __init__(self, now_ms: int, runs: list[Any], value: bytes = b"") -> None:
         self._content = _encode((now_ms, 1, [("a", 7, 0, 0)], runs))
@@ -49,7 +49,7 @@ class _Entry:
 
 
 def inherit(world: World) -> None:
-    """Writes the journals of all nodes, before any is started."""
+    """Writes the journals of all nodes before any of them starts."""
     rng = random.Random(world.seed + 2)
     entries = _Past(world, rng).entries
     has_all: dict[int, list[str]] = {
@@ -76,7 +76,7 @@ def _write(node: SimNode, entries: dict[int, list[_Entry]]) -> None:
 
 
 class _Past:
-    """What clients have asked of the nodes of that version."""
+    """Generates the commands that clients sent to version 0.1.0, and the entries that hold them."""
 
     def __init__(self, world: World, rng: random.Random) -> None:
         self.entries: dict[int, list[_Entry]] = {shard.id: [] for shard in world.topology.shards}
@@ -89,7 +89,7 @@ class _Past:
             self._add_entry()
 
     def _add_entry(self) -> None:
-        """One entry for the shard that the first command is for, with more commands for it if there are any."""
+        """Adds one entry for the shard of the first generated command, with any further commands for that shard."""
         shard, commands = -1, []
         for _ in range(self._rng.randint(1, COMMANDS_MAX)):
             args = tuple(self._world.workload.command(self._rng))
@@ -106,14 +106,14 @@ class _Past:
         self.entries[shard].append(entry)
 
     def _run(self, args: model.Args) -> None:
-        """It was asked for, and is answered as the model says."""
+        """Records a command in the history, with the reply that the model predicts."""
         operation = self._world.history.invoke("0.1.0", args, self._at)
         self._at += _OLD_S / 10_000
         operation.complete(self._at, model.COMMANDS[args[0]](self._db, args))
         self._at += _OLD_S / 10_000
 
     def _plain(self, commands: list[model.Args]) -> _Entry:
-        """Plain SETs are columns, others commands; a long value goes beside the entry."""
+        """Encodes plain SETs as columns and other commands as arguments. A large value is stored in separate chunks."""
         runs: list[Any] = []
         for args in commands:
             is_put = args[0] == b"SET" and len(args) == 3
@@ -128,7 +128,7 @@ class _Past:
         return _Entry(self._now_ms, runs)
 
     def _guarded(self, commands: list[model.Args]) -> _Entry:
-        """A transaction that watches a key, which has been written since or not: then it is not run."""
+        """Encodes a transaction that watches a key. At random the key counts as modified, which aborts it."""
         key = model.keys_of(commands[0])[0]
         known = self._db.get(key)
         found = None if known is None else Record(STRING, 0, known[0])

@@ -1,7 +1,7 @@
-"""What becomes of the items of lists: none is lost, and none is handed out twice.
+"""Checks that no list item is lost or delivered twice.
 
-Where a client has left while it waited for a list, what it was served goes back. So an item may be absent for a moment,
-and no order of single commands explains that. The items are counted instead, each of which was pushed only once.
+If a client disconnects during a blocking pop, the item that it was served is pushed back. The item is then briefly
+absent, which no order of single commands explains. Items are therefore counted instead; each is pushed only once.
 """
 
 from __future__ import annotations
@@ -16,29 +16,29 @@ _POPS = frozenset((b"LPOP", b"RPOP", b"BLPOP", b"BRPOP"))
 
 
 def broken(operations: Sequence[Operation], left: Sequence[Operation]) -> Iterator[str]:
-    """Says which items are missing or there twice. `left`: the last read of every list."""
+    """Yields a report if items are missing or duplicated. `left` holds the final read of every list."""
     found = Counter(item for read in left if read.args[0] == b"LRANGE" for item in read.reply)
     pushed: set[bytes] = set()
-    excuses = 0.0  # pops of which nobody knows what they have taken
+    unknown_pops = 0.0  # the number of pops with an unknown outcome
     for operation in operations:
         name = operation.args[0]
         if name in (b"LPUSH", b"RPUSH") and operation.outcome == "applied":
             pushed.update(operation.args[2:])
         elif name in model.CLEARS:
-            excuses = FOREVER
+            unknown_pops = FOREVER
         elif name in _POPS and operation.outcome == "unknown":
-            excuses += 1
+            unknown_pops += 1
         elif name in _POPS and operation.outcome == "applied" and isinstance(operation.reply, list | bytes):
             found[operation.reply[1] if isinstance(operation.reply, list) else operation.reply] += 1
     if twice := [item for item, count in found.items() if count > 1]:
-        yield f"items of lists are there twice, or were handed out twice: {twice}"
-    if len(lost := pushed - found.keys()) > excuses:
-        yield f"{len(lost)} items of lists are lost, for which there are {excuses:.0f} excuses: {sorted(lost)}"
+        yield f"list items are duplicated or were delivered twice: {twice}"
+    if len(lost := pushed - found.keys()) > unknown_pops:
+        yield f"{len(lost)} list items are lost, with only {unknown_pops:.0f} unknown pops: {sorted(lost)}"
 
 
-def without(operations: Sequence[Operation], given_back: Sequence[Operation]) -> list[Operation]:
-    """The operations that have nothing to do with keys to which something was given back."""
-    touched = {_tag(key) for operation in given_back for key in model.keys_of(operation.args)}
+def without(operations: Sequence[Operation], abandoned_pops: Sequence[Operation]) -> list[Operation]:
+    """Returns the operations that touch no key to which an item may have been pushed back."""
+    touched = {_tag(key) for operation in abandoned_pops for key in model.keys_of(operation.args)}
     return [op for op in operations if not touched or touched.isdisjoint(map(_tag, model.keys_of(op.args)))]
 
 

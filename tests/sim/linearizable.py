@@ -1,25 +1,25 @@
-"""Is a history of client operations linearizable? A checker after Wing and Gong, and Lowe's just-in-time variant.
+"""A linearizability checker for client histories, after Wing and Gong and Lowe's just-in-time variant.
 
-"Testing and Verifying Concurrent Objects" (Wing, Gong, 1993); "Testing for linearizability" (Lowe, 2017). A history is
-linearizable if every operation can be given one instant between its invocation and its completion such that, in the
-order of these instants, every reply is what the specification (`tests.sim.model`) says. It is checked per group of keys
-(keys that no command names together are independent), which is what makes long histories cheap.
+See "Testing and Verifying Concurrent Objects" (Wing, Gong, 1993) and "Testing for linearizability" (Lowe, 2017). A
+history is linearizable if every operation can be assigned an instant between its invocation and its completion such
+that, in that order, every reply matches the specification (`tests.sim.model`). Keys that no command uses together are
+independent, so each group of keys is checked separately, which makes long histories cheap.
 
-The search goes through a group's completions. A *configuration* is a state, and which of the open operations have
-taken effect already. When an operation completes and has not taken effect, the configuration is extended by open
-operations until it has; where that cannot be, the search goes back. All that was seen is remembered. No way to the end:
-a violation.
+The search walks through a group's completions. A *configuration* is a state together with the pending operations that
+have already taken effect. When an operation completes that has not taken effect, the configuration is extended with
+pending operations until it has; if that is impossible, the search backtracks. Visited configurations are memoized. If
+no path reaches the end, the history has a violation.
 
-- An operation whose outcome is *unknown* may take effect at any time after its invocation, or never. Alike ones
-  (same arguments) are interchangeable and only counted, and of two configurations that differ in these alone, the one
-  that has used fewer of them is kept.
-- One that was *not applied* must have no effect: it is left out, so an effect of it finds no explanation.
-- Operations of one `session` that are open together (a pipeline) must take effect in their order.
+- An operation with an *unknown* outcome may take effect at any time after its invocation, or never. Those with equal
+  arguments are interchangeable and only counted. Of two configurations that differ only in these counts, the one that
+  has used fewer is kept.
+- An operation that was *not applied* must have no effect. It is left out, so any effect that it had is a violation.
+- Concurrent operations of one `session` (a pipeline) must take effect in order.
 
-What linearizability does not demand of single operations, but a user of Redis may expect, is demanded, too: that a
-read does not see the writes behind it in its own pipeline, and that a key that was seen expired stays so.
+The checker also requires two things that Redis users expect beyond linearizability: a read does not see later writes of
+its own pipeline, and a key that was seen to be expired stays expired.
 
-The work is bounded: a group that needs more than `steps_max` steps is reported as undecided, never as fine.
+The work is bounded: a group that needs more than `steps_max` steps is reported as undecided, never as correct.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ UNKNOWN_CODES: Final = frozenset(("TIMEOUT",))
 
 @dataclass(slots=True, eq=False)
 class Operation:
-    """One command of one client. Times are any numbers that grow; an open operation has completed at `FOREVER`."""
+    """One command of one client. Times are any increasing numbers; a pending operation has `completed` at `FOREVER`."""
 
     client: Any
     args: tuple[bytes, ...]
@@ -54,7 +54,7 @@ class Operation:
     outcome: Outcome = "unknown"
 
     def complete(self, at: float, reply: Any) -> None:
-        """The client has its reply: a value as `model` says them, or a `Failure`, whose code tells the outcome."""
+        """Records the reply: a value in the format of `model`, or a `Failure` whose code determines the outcome."""
         if isinstance(reply, Failure) and reply.code in UNKNOWN_CODES:
             return
         self.completed = at
@@ -75,7 +75,7 @@ def _short(value: Any) -> str:
 
 
 class History:
-    """Records what clients do. `invoke` when a command is sent, `Operation.complete` when its reply has come."""
+    """The operations of all clients. Call `invoke` when a command is sent and `Operation.complete` on its reply."""
 
     def __init__(self) -> None:
         self.operations: list[Operation] = []
@@ -88,7 +88,7 @@ class History:
 
 @dataclass
 class Violation:
-    """`operation` got a reply that no order explains. `states` are those that were possible before `shown`."""
+    """An `operation` whose reply no order explains. `states` are the states possible before the `shown` operations."""
 
     keys: tuple[bytes, ...]
     operation: Operation
@@ -113,7 +113,7 @@ def _state(keys: tuple[bytes, ...], state: State) -> str:
 
 @dataclass
 class Verdict:
-    """What was found. A history is fine if there are no violations and nothing is undecided."""
+    """The result of a check. A history passes if there are no violations and no group is undecided."""
 
     violations: list[Violation] = field(default_factory=list)
     undecided: list[tuple[bytes, ...]] = field(default_factory=list)
@@ -130,29 +130,29 @@ class Verdict:
 
 
 def check(operations: Sequence[Operation], *, steps_max: int = STEPS_MAX, expiry: bool = True) -> Verdict:
-    """Checks a whole history. Every key is absent at first. `expiry`: a key that expires may be gone already."""
+    """Checks a history in which every key is initially absent. With `expiry`, a key with a TTL may always vanish."""
     verdict = Verdict()
     for keys, group in _groups(operations):
         verdict.checked += len(group)
         try:
             violation = _Search(keys, group, steps_max, expiry=expiry).run()
-        except _TooMuch:
+        except _StepLimit:
             verdict.undecided.append(keys)
         else:
             if violation is not None:
-                verdict.violations.append(_smaller(violation, group, steps_max, expiry=expiry))
+                verdict.violations.append(_minimize(violation, group, steps_max, expiry=expiry))
     return verdict
 
 
-def _smaller(violation: Violation, group: list[Operation], steps_max: int, *, expiry: bool) -> Violation:
-    """The same violation without the reads that it does not need."""
+def _minimize(violation: Violation, group: list[Operation], steps_max: int, *, expiry: bool) -> Violation:
+    """Minimizes a violation by removing the reads that it does not depend on."""
     for operation in list(violation.shown):
         if operation is violation.operation or not model.changes_nothing(operation.args, operation.reply):
             continue
         rest = [other for other in group if other is not operation]
         try:
             found = _Search(violation.keys, rest, steps_max, expiry=expiry).run()
-        except _TooMuch:
+        except _StepLimit:
             continue
         if found is not None and found.operation is violation.operation:
             violation, group = found, rest
@@ -160,7 +160,7 @@ def _smaller(violation: Violation, group: list[Operation], steps_max: int, *, ex
 
 
 def _groups(operations: Sequence[Operation]) -> Iterator[tuple[tuple[bytes, ...], list[Operation]]]:
-    """Keys that are named together, directly or not, with the operations on them."""
+    """Yields each group of keys that commands connect, directly or transitively, with the operations on it."""
     parent: dict[bytes, bytes] = {}
 
     def root(key: bytes) -> bytes:
@@ -191,8 +191,8 @@ def _groups(operations: Sequence[Operation]) -> Iterator[tuple[tuple[bytes, ...]
         yield tuple(sorted(members[key])), [operation for _, operation in in_order]
 
 
-class _TooMuch(Exception):
-    """More steps than allowed."""
+class _StepLimit(Exception):
+    """The search has exceeded its step limit."""
 
 
 Used = tuple[int, ...]
@@ -201,15 +201,16 @@ Node = tuple[int, State, frozenset[int], Used]
 
 
 def _at_most(one: Used, other: Used) -> bool:
-    """Whether `one` uses no more of anything than `other` (what is missing at the end is 0)."""
+    """Returns whether no count in `one` exceeds that in `other`. Missing trailing counts are 0."""
     return len(one) <= len(other) and all(a <= b for a, b in zip(one, other, strict=False))
 
 
 def _anonymous(operations: list[Operation]) -> dict[int, tuple[bytes, ...]]:
-    """The arguments of operations, with every value that no reply shows replaced by one of its length.
+    """Returns the operations' arguments, with every value that no reply reveals replaced by a placeholder of its
+    length.
 
-    Nobody can tell such values apart, and a search that does not either has far fewer states. Where commands show parts
-    of values, all stay as they are.
+    Such values are indistinguishable, and merging them greatly reduces the number of states. If any command reveals
+    parts of values, nothing is replaced.
     """
     if any(operation.args[0] in model.PARTIAL for operation in operations):
         return {id(operation): operation.args for operation in operations}
@@ -230,7 +231,7 @@ def _anonymous(operations: list[Operation]) -> dict[int, tuple[bytes, ...]]:
 
 @dataclass(slots=True)
 class _Return:
-    """The completion of one operation, and what is open then: each session's operations in order, unknown ones."""
+    """The completion of one operation, with each session's pending operations and the unknown ones available then."""
 
     number: int
     lines: list[list[int]]
@@ -239,7 +240,8 @@ class _Return:
 
 
 class _Search:
-    """One group of keys. Depth first: what is done is done as late and with as few unknown operations as possible."""
+    """The depth-first search of one group of keys. It applies operations as late, and unknown ones as rarely, as it
+    can."""
 
     def __init__(self, keys: tuple[bytes, ...], operations: list[Operation], steps_max: int, *, expiry: bool) -> None:
         self._keys = keys
@@ -284,14 +286,14 @@ class _Search:
                 available[position] += 1
 
     def run(self) -> Violation | None:
-        """None if the group is linearizable. Raises _TooMuch."""
+        """Returns the violation, or None if the group is linearizable. Raises _StepLimit."""
         start: State = (None,) * len(self._keys)
         stack: list[Node] = [(0, start, frozenset(), ())]
         furthest = 0
         while stack:
             self._steps_left -= 1
             if self._steps_left < 0:
-                raise _TooMuch
+                raise _StepLimit
             position, state, done, used = stack.pop()
             if position == len(self._returns):
                 return None
@@ -307,23 +309,23 @@ class _Search:
         return self._explain(furthest) if self._returns else None
 
     def _is_new(self, key: Key, used: Used) -> bool:
-        """False if the same was seen with as few uses of unknown operations."""
+        """Returns False if this configuration was already visited with no more uses of unknown operations."""
         known = self._seen.setdefault(key, [])
         if any(_at_most(other, used) for other in known):
             return False
         known.append(used)
         return True
 
-    def _may_go(self, position: int, done: frozenset[int]) -> Iterator[int]:
-        """The open operations that can be the next to take effect: of each line, the first that has not."""
+    def _candidates_at(self, position: int, done: frozenset[int]) -> Iterator[int]:
+        """Yields the operations that may take effect next: the first of each session that has not yet."""
         for line in self._returns[position].lines:
             first = next((number for number in line if number not in done), None)
             if first is not None:
                 yield first
 
     def _take_reads(self, position: int, state: State, done: frozenset[int]) -> frozenset[int]:
-        """What changes nothing and fits the state takes effect at once: waiting cannot help it."""
-        while taken := [n for n in self._may_go(position, done) if self._silent[n] and self._fits(n, state)]:
+        """Applies every pending read that matches the state immediately, because deferring it cannot help."""
+        while taken := [n for n in self._candidates_at(position, done) if self._silent[n] and self._fits(n, state)]:
             done = done.union(taken)
         return done
 
@@ -332,7 +334,7 @@ class _Search:
         return any(after == state and reply == wanted for after, reply in self._step(state, self._args[number]))
 
     def _extensions(self, position: int, state: State, done: frozenset[int], used: Used) -> Iterator[Node]:
-        """In the order of a stack: the most promising one last."""
+        """Yields the successor configurations with the most promising last, as they are pushed on a stack."""
         here = self._returns[position]
         for class_, available in enumerate(here.available):
             uses = used[class_] if class_ < len(used) else 0
@@ -343,7 +345,7 @@ class _Search:
                     if after != state:
                         yield position, after, done, more
         last: list[Node] = []
-        for number in self._may_go(position, done):
+        for number in self._candidates_at(position, done):
             for after, reply in self._step(state, self._args[number]):
                 if reply == self._operations[number].reply:
                     node = (position, after, done | {number}, used)
@@ -362,7 +364,7 @@ class _Search:
         return found
 
     def _explain(self, furthest: int) -> Violation:
-        """The operations since the last moment at which none with a known outcome was open."""
+        """Builds a violation from the operations since the last moment when none with a known outcome was pending."""
         operation = self._operations[self._returns[furthest].number]
         quiet = max(position for position in range(furthest + 1) if self._returns[position].quiet)
         states = list({state for position, state, _ in self._seen if position == quiet})

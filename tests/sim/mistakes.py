@@ -23,12 +23,12 @@ if TYPE_CHECKING:
 
 
 def _has_data(node: SimNode) -> bool:
-    has_manifest = bool(node.core.vetting.manifest.runs)  # a full disk may have prevented it
+    has_manifest = bool(node.core.vetting.manifest.runs)  # a full disk may have prevented writing it
     return has_manifest and any(replica.group.log.durable > 1 for replica in node.replicas.values())
 
 
 def _candidates(world: World, rng: random.Random) -> list[SimNode]:
-    """The running nodes that have data and their own directory, in random order."""
+    """Returns the running nodes that have data and their own directory, in random order."""
     nodes = [node for node in world.up() if node.own_directory is None and _has_data(node)]
     rng.shuffle(nodes)
     return nodes
@@ -46,7 +46,7 @@ def _misplace(node: SimNode, own: Image, wrong: Image) -> None:
 
 
 def backup(world: World, rng: random.Random) -> None:
-    """Not a mistake: the documented way to copy a node's files."""
+    """Copies a node's files in the documented way. This is not a mistake, but `stale_restore` needs it."""
     for node in _candidates(world, rng)[:1]:
         stored = node.core.vetting.manifest
         node.backup = (stored.directory, max(stored.runs), _stopped_image(node))
@@ -54,7 +54,7 @@ def backup(world: World, rng: random.Random) -> None:
 
 
 def stale_restore(world: World, rng: random.Random) -> None:
-    """One node gets its backup back, after all its peers have seen it run again."""
+    """Restores one node from its backup, after all its peers have seen a later run."""
     for node in _candidates(world, rng):
         if node.backup is None:
             continue
@@ -78,7 +78,7 @@ def swap_directories(world: World, rng: random.Random) -> None:
 
 
 def copy_directory(world: World, rng: random.Random) -> None:
-    """One node's directory is copied over another's. With copies on all nodes it would be a restore."""
+    """Copies one node's directory over another's. Copying it to all nodes would be a valid restore."""
     nodes = _candidates(world, rng)
     if len(nodes) == len(world.names):
         source = _stopped_image(nodes[0])
@@ -87,7 +87,7 @@ def copy_directory(world: World, rng: random.Random) -> None:
 
 
 def run_alone(world: World, rng: random.Random) -> None:
-    """A node's directory is started without its configuration, and then with it."""
+    """Starts a node's directory without its cluster configuration, and then with it."""
     for node in _candidates(world, rng)[:1]:
         own = _stopped_image(node)
         alone = Topology.build([world.topology.node(node.name)], len(world.topology.shards), 1)
@@ -111,7 +111,7 @@ def _expect_refusal(node: SimNode, alone: Topology) -> None:
 
 
 def _fork_a_copy(node: SimNode, alone: Topology) -> None:
-    """Leaves what a copy has after it ran as a single node: a detached manifest and a term of its own."""
+    """Produces the state of a copy that ran as a single node: a detached manifest and a term of its own."""
     root = node.disk.root
     stored = manifest.read(root)
     assert stored is not None
@@ -120,12 +120,12 @@ def _fork_a_copy(node: SimNode, alone: Topology) -> None:
     journal = Journal.open(root / "journal", shards, segment_bytes=node.world.journal_segment_bytes, disk=node.disk)
     for log in journal.logs.values():
         log.setCurrentTerm(log.term + 1, node.name)
-        ShardLog.add(log, NO_OP, log.last_index + 1, log.term)  # unwatched: it is not the cluster's entry
+        ShardLog.add(log, NO_OP, log.last_index + 1, log.term)  # bypasses the invariant checker
     journal.close()
 
 
 def correct(node: SimNode) -> None:
-    """The operator stops a misplaced node and gives it its own directory back."""
+    """Stops a misplaced node and gives it its own directory back."""
     if node.own_directory is not None:
         if node.up:
             node.kill()

@@ -1,15 +1,14 @@
-"""What the commands mean, said a second time and as plainly as possible: the specification that histories are checked
-against.
+"""A minimal, independent model of the commands: the specification that histories are checked against.
 
-A state is a tuple with one element per key of a group of keys: None for an absent key, else `(value, expires)`. The
-value of a string is bytes, that of a list a tuple of its items, that of a hash or sorted set a sorted tuple of pairs. A
-key that expires may be gone whenever it is looked at, for the specification knows no clock; once gone it stays gone
-until it is written again. `outcomes` gives every next state and reply that a command may have.
+A state is a tuple with one element per key of a group: None for an absent key, and otherwise `(value, expires)`. The
+value of a string is bytes, of a list a tuple of items, and of a hash or sorted set a sorted tuple of pairs. The model
+has no clock, so a key with a TTL may vanish at any access; it then stays absent until it is written again. `outcomes`
+returns every possible next state and reply of a command.
 
-Replies are bytes, ints, None, lists, `str` for a simple string, `Failure` for an error. Left out, for no state of a few
-keys can tell their replies: SCAN, KEYS, RANDOMKEY, DBSIZE, and the conditions of EXPIRE that compare times; and the
-rarer ones among the string and bit commands. FLUSHALL empties every group on its own, which demands a little less than
-the command does.
+Replies are bytes, ints, None, lists, `str` for a simple string and `Failure` for an error. The model omits the rarer
+string and bit commands, and those whose replies do not follow from the state of a few keys: SCAN, KEYS, RANDOMKEY,
+DBSIZE, and the EXPIRE conditions that compare times. FLUSHALL empties each group independently, which is slightly
+weaker than what the command guarantees.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ class Failure:
 
 
 class _AnyTime:
-    """The reply of TTL and its like for a key that expires: some number that is not negative."""
+    """The reply of TTL and similar commands for a key that expires. It matches any non-negative number."""
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, int) and other >= 0
@@ -222,7 +221,7 @@ def _bitcount(db: Db, args: Args) -> int:
     return int.from_bytes(_get(db, args) or b"", "big").bit_count()
 
 
-# --- collections: an empty one is absent ---
+# --- collections; an empty collection is an absent key ---
 
 
 def _items(db: Db, key: bytes) -> tuple[Any, ...]:
@@ -255,7 +254,7 @@ def _pop(db: Db, args: Args) -> Any:
 
 
 def _blocking_pop(db: Db, args: Args) -> list[Any] | None:
-    """From the first key that has something. Null: its time was over, and there was nothing at some moment."""
+    """Pops from the first non-empty list. A null reply means a timeout, and that all lists were once empty."""
     for key in args[1:-1]:
         if _items(db, key):
             return [key, _take(db, key, first=args[0] == b"BLPOP")]
@@ -325,7 +324,8 @@ def _clear(db: Db, args: Args) -> Any:
 
 
 def _transaction(db: Db, args: Args) -> list[Any]:
-    """What a transaction that was not called off has answered; before that, what the watched key was."""
+    """Returns the replies of a transaction that was not aborted, preceded by the value of its watched key if it has
+    one."""
     replies = [db[args[1]][0] if args[1] in db else None] if args[1] else []
     return replies + [COMMANDS[words[0]](db, words) for words in commands_of(args)]
 
@@ -353,9 +353,9 @@ READS: Final = frozenset((
     b"ZCARD",
 ))  # fmt: skip
 PARTIAL: Final = frozenset((b"GETRANGE", b"SETRANGE", b"GETBIT", b"SETBIT", b"BITCOUNT"))
-"""They show or change parts of values."""
+"""The commands that read or change part of a value."""
 BLOCKING: Final = frozenset((b"BLPOP", b"BRPOP", b"BLMOVE"))
-"""They end with the seconds for which they wait at the most."""
+"""The commands whose last argument is a timeout in seconds."""
 _NULL_IS_NO_EFFECT: Final = BLOCKING | {b"GETDEL", b"GETEX", b"LPOP", b"RPOP", b"LMOVE"}
 _ALL_OF: Final = {b"q": b"LRANGE %s 0 -1", b"h": b"HGETALL %s", b"z": b"ZRANGE %s 0 -1 WITHSCORES"}
 CLEARS: Final = frozenset((b"FLUSHALL", b"FLUSHDB"))
@@ -367,10 +367,10 @@ NEXT: Final = b"|"
 
 
 def commands_of(args: Sequence[bytes]) -> list[Args]:
-    """The commands of `TRANSACTION watched-key | command | command ...`: MULTI and EXEC as one operation.
+    """Returns the commands of `TRANSACTION watched-key | command | command ...`, which stands for MULTI ... EXEC.
 
-    With a watched key it is WATCH, GET of that key, and then the transaction; else the first word is empty.
-    `SCRIPT` is the same without a watched key, by EVAL.
+    With a watched key, the client first sends WATCH and a GET of that key; without one that argument is empty. `SCRIPT`
+    has the same form, has no watched key, and is sent as EVAL.
     """
     found: list[Args] = []
     for word in args[2:]:
@@ -382,7 +382,7 @@ def commands_of(args: Sequence[bytes]) -> list[Args]:
 
 
 def keys_of(args: Sequence[bytes]) -> tuple[bytes, ...]:
-    """The keys that a command is about; none for one that clears everything. Raises KeyError for a command unknown."""
+    """Returns a command's keys; none for one that clears everything. Raises KeyError for an unknown command."""
     name = args[0]
     COMMANDS[name]
     if name in CLEARS:
@@ -401,12 +401,12 @@ def keys_of(args: Sequence[bytes]) -> tuple[bytes, ...]:
 
 
 def read_of(key: bytes) -> list[bytes]:
-    """The command that reads all that `key` holds: its first letter tells the type."""
+    """Returns the command that reads the whole value of `key`, whose first letter indicates its type."""
     return (_ALL_OF.get(key.lstrip(b"{")[:1], b"GET %s") % key).split()
 
 
 def changes_nothing(args: Sequence[bytes], reply: Any) -> bool:
-    """Whether a command that got this reply has left the state as it was (an expiry apart)."""
+    """Returns whether a command with this reply left the state unchanged, apart from expiry."""
     name = args[0]
     return (
         name in READS
@@ -417,7 +417,7 @@ def changes_nothing(args: Sequence[bytes], reply: Any) -> bool:
 
 
 def outcomes(keys: tuple[bytes, ...], state: State, args: Args, *, expiry: bool = True) -> Iterator[tuple[State, Any]]:
-    """Every (next state, reply) of a command on the keys of a group. Without `expiry` none that expires is gone yet."""
+    """Returns every possible (next state, reply) of a command on a group of keys. Without `expiry`, no key expires."""
     touched = keys_of(args)
     expiring = [
         position
@@ -438,7 +438,7 @@ _STATUS: Final = frozenset((b"RENAME", b"MSET", b"SETEX", b"PSETEX", b"TYPE", b"
 
 
 def reply_of(args: Sequence[bytes], reply: Any, *, error: bool = False) -> Any:
-    """A reply as a client library gives it (status lines as bytes, the text of an error), as this module says it."""
+    """Converts a client library's reply (status lines as bytes, errors as text) to the format of this module."""
     if error:
         return Failure(str(reply).split(" ", 1)[0])
     if isinstance(reply, list) and args[0] in (b"HGETALL", b"ZRANGE"):

@@ -1,8 +1,8 @@
-"""Mistakes planted on purpose, one for each hardening: the simulation is worth what it finds of them.
+"""Mutation testing of the simulation: planted bugs, one for each safety mechanism, that it must detect.
 
-Each `Mutation` takes one rule of `respkv` away by replacing a function, and names a scenario in which breaking it can
-matter. `find` runs seeds until one fails. `python -m tests.sim mutations` searches from seed 0; the test starts where
-a seed is known to find it.
+Each `Mutation` disables one rule of respkv by replacing a function, and names a scenario in which the rule matters.
+`find` runs seeds until one fails. `python -m tests.sim mutations` searches from seed 0, and the test starts at a seed
+that is known to detect the bug.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from respkv.raft import lease as lease_module
 from respkv.raft import segment
 from respkv.raft.clock import Clock
 from respkv.raft.elections import Elections
-from respkv.raft.follower import Receiving
+from respkv.raft.follower import Follower
 from respkv.raft.group import Group
 from respkv.raft.journal import Journal
 from respkv.raft.lease import Lease
 from respkv.raft.log import ShardLog
 from respkv.raft.messages import ACK, Ack, Append
 from respkv.raft.pysyncobj_adapter import Core
-from respkv.raft.replication import Sending
+from respkv.raft.replication import Replicator
 from respkv.server.dispatch import batched, general
 from respkv.shard.handle import Proposer
 from respkv.shard.pipeline.applier import Applying
@@ -59,7 +59,7 @@ from respkv.storage.bitcask import reading
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.bitcask.recovery import Recovery
 from respkv.storage.cache import ReadCache
-from tests.sim.scenario import FAULTS, LONG_VALUES, MISTAKES, Scenario
+from tests.sim.scenario import FAULTS, LARGE_VALUES, MISTAKES, Scenario
 from tests.sim.simulation import Result, run
 
 SEEDS_MAX = 500
@@ -68,7 +68,7 @@ Plant = Callable[[Callable[[Any, str, Any], None]], None]
 
 @dataclass(frozen=True)
 class Mutation:
-    """`plant(replace)` makes the mistake with `replace(place, name, value)`; `bias` is for `scenario.choose`."""
+    """A planted bug. `plant(replace)` patches the code with `replace(place, name, value)`; `bias` sets the scenario."""
 
     about: str
     plant: Plant
@@ -101,68 +101,68 @@ class Mutation:
 
 MUTATIONS: dict[str, Mutation] = {}
 
-# The first seed that found each, so that a test need not begin from 0.
+# The first seed that detects each bug, so that the test need not search from 0.
 FOUND_BY: dict[str, int] = {
-    "acks_of_any_term": 2,
+    "acks_of_any_term": 1,
     "ack_before_sync": 0,
-    "own_vote_before_sync": 2,
-    "state_not_synced": 29,
-    "truncates_a_matching_tail": 3,
+    "own_vote_before_sync": 1,
+    "state_not_synced": 48,
+    "truncates_a_matching_tail": 1,
     "commit_by_unverified_append": 0,
-    "acks_of_unverified_entries": 49,
-    "refusals_of_any_time": 3,
-    "no_prevote": 2,
-    "no_stickiness": 57,
+    "acks_of_unverified_entries": 0,
+    "stale_rejections": 3,
+    "no_prevote": 1,
+    "no_stickiness": 0,
     "votes_count_twice": 2,
-    "lease_too_long": 5,
-    "lease_without_margin": 20,
+    "lease_too_long": 1,
+    "lease_without_margin": 36,
     "lease_from_receive_time": 1,
-    "lease_in_a_paused_machine": 3,
-    "lease_kept_in_transfer": 16,
-    "reads_before_first_entry": 19,
+    "lease_in_a_paused_machine": 2,
+    "lease_kept_in_transfer": 11,
+    "reads_before_first_entry": 7,
     "reads_before_puts_are_applied": 1,
-    "reads_without_majority": 74,
+    "reads_without_majority": 3,
     "log_not_reset": 0,
     "own_writes_unseen": 1,
     "answered_without_lease": 0,
-    "at_hand_for_ever": 0,
-    "reads_left_behind": 2,
-    "proposes_twice": 2,
-    "forwards_of_any_term": 2,
-    "expiry_by_one_clock": 27,
+    "cache_not_invalidated": 0,
+    "reads_left_behind": 0,
+    "proposes_twice": 1,
+    "forwards_of_any_term": 9,
+    "expiry_by_one_clock": 9,
     "own_clock": 0,
-    "time_waits_for_clocks": 21,
-    "one_clock_is_believed": 1,
+    "time_waits_for_clocks": 0,
+    "one_clock_is_believed": 7,
     "index_behind_data": 1,
-    "trimmed_too_far": 67,
-    "torn_tail_accepted": 13,
-    "judges_what_will_be_refused": 3,
-    "sync_error_ignored": 2,
-    "tail_not_written_again": 138,
-    "damage_is_an_answer": 4,
+    "trimmed_too_far": 1,
+    "torn_tail_accepted": 1,
+    "chunks_of_unmatched_append": 3,
+    "sync_error_ignored": 4,
+    "tail_not_written_again": 10,
+    "checksum_not_verified": 4,
     "runs_ahead": 0,
-    "runs_before_first_entry": 0,
-    "reads_what_was_run": 24,
-    "dropped_run_leaves_strings": 4,
-    "deadlines_of_own_runs": 5,
-    "no_entry_for_nothing": 14,
+    "runs_before_first_entry": 14,
+    "reads_uncommitted_writes": 3,
+    "dropped_run_leaves_strings": 32,
+    "deadlines_of_own_runs": 3,
+    "no_entry_for_nothing": 29,
     "replies_before_commit": 0,
-    "proposals_of_any_term": 3,
+    "proposals_of_any_term": 0,
     "replies_to_another_request": 0,
-    "requests_divided": 2,
-    "log_not_searched": 5,
-    "long_replies_asked_again": 16,
-    "snapshot_without_requests": 3,
+    "requests_divided": 4,
+    "log_not_searched": 2,
+    "large_replies_executed_again": 2,
+    "snapshot_without_requests": 0,
     "gives_up_early": 0,
     "watched_keys_ignored": 0,
-    "watched_by_value": 0,
-    "stamps_of_another_leader": 15,
-    "old_entries_by_stamps": 1,
+    "watched_by_value": 1,
+    "versions_of_another_leader": 5,
+    "old_entries_by_versions": 1,
     "old_entries_passed_over": 1,
-    "served_by_two_leaders": 3,
+    "served_by_two_leaders": 8,
     "old_copies_accepted": 1,
     "owner_ignored": 0,
-    "tickets_not_given_again": 3,
+    "waiters_not_registered_again": 2,
 }
 
 
@@ -178,23 +178,24 @@ _FAULT_OF = {"half_deaf_leader": "half-deaf leader", "one_way_cut": "one-way cut
 
 
 def _only(**weights: float) -> dict[str, float]:
-    """Nothing but these faults."""
+    """Returns fault weights that enable only the given faults."""
     named = {_FAULT_OF.get(name, name.replace("_", " ")): weight for name, weight in weights.items()}
     return dict.fromkeys(FAULTS, 0.0) | named
 
 
-# Shapes of the world in which rules matter more than usual.
+# Scenarios that stress particular rules.
 _SMALL: dict[str, Any] = {"nodes": 3, "replicas": 3, "shards": 1}
 _LOSSY: dict[str, Any] = {"drop": 0.1, "duplicate": 0.1, "reorder": 0.2}
 _SLOW_DISK: dict[str, Any] = {"sync_s": (0.01, 0.3)}
 _POWER: dict[str, Any] = {
     **_SMALL, "steps": 30,
-    "faults": _only(power=5.0, power_everywhere=2.0, silent_cut=3.0, lonely_leader=2.0, kill=1.0, start=8.0, heal=4.0),
+    "faults": _only(power=5.0, power_everywhere=2.0, silent_cut=3.0, isolated_leader=2.0, kill=1.0, start=8.0,
+                    heal=4.0),
 }  # fmt: skip
-_CONTESTS: dict[str, Any] = {
+_CONTESTED_ELECTIONS: dict[str, Any] = {
     "nodes": 5, "replicas": 5, "shards": 1, "clients": 1, "think_s": 1.0, "steps": 40, "step_s": 2.0,
     "sync_s": Scenario.sync_s, "latency_s": (0.05, 0.2), "duplicate": 0.7, "drop": 0.0, "reorder": 0.0,
-    "faults": _only(lonely_leader=10.0, heal=8.0),
+    "faults": _only(isolated_leader=10.0, heal=8.0),
 }  # fmt: skip
 _DEAF: dict[str, Any] = {
     **_SMALL, "clients": 1, "think_s": 1.0, "steps": 30, "step_s": 2.0, "drop": 0.0, "reorder": 0.0,
@@ -208,13 +209,13 @@ _HALF_DEAF: dict[str, Any] = {
 _PROMPT: dict[str, Any] = {
     **_HALF_DEAF, "reorder": 0.0, "latency_s": (0.0001, 0.0005), "sync_s": (0.0001, 0.0005), "return_after_s": 0.5,
 }  # fmt: skip
-_LONELY: dict[str, Any] = {
+_ISOLATED_LEADER: dict[str, Any] = {
     **_SMALL, "clients": 6, "think_s": 0.01, "steps": 30, "step_s": 1.5, "keys": 1, "kinds": ("string", "counter"),
-    "faults": _only(lonely_leader=20.0, heal=14.0, nothing=1.0),
+    "faults": _only(isolated_leader=20.0, heal=14.0, nothing=1.0),
 }  # fmt: skip
 _PAUSES: dict[str, Any] = {**_SMALL, "steps": 30, "step_s": 1.5, "faults": _only(pause=10.0, nothing=1.0)}
-_STANDSTILL: dict[str, Any] = {**_PAUSES, "clients": 6, "think_s": 0.01, "keys": 1, "clocks_stand": True}
-_FORGETFUL: dict[str, Any] = {
+_FROZEN_CLOCKS: dict[str, Any] = {**_PAUSES, "clients": 6, "think_s": 0.01, "keys": 1, "clocks_freeze": True}
+_FULL_POWER_LOSS: dict[str, Any] = {
     **_SMALL, "clients": 1, "think_s": 0.1, "sync_s": (0.3, 1.5), "steps": 40, "step_s": 1.5, "drop": 0.0,
     "faults": _only(power_everywhere=5.0, start=12.0, nothing=1.0),
 }  # fmt: skip
@@ -223,19 +224,19 @@ _UNEVEN_DISKS: dict[str, Any] = {
     "faults": _only(slow_disk=5.0, power=4.0, power_everywhere=4.0, start=9.0, silent_cut=1.0, heal=2.0),
 }  # fmt: skip
 _LEFT_BEHIND: dict[str, Any] = {
-    **_LONELY, "clients": 8, "burst_max": 4, "step_s": 4.0, "steps": 16, "value_bytes": (1, 100, 1500),
+    **_ISOLATED_LEADER, "clients": 8, "pipeline_max": 4, "step_s": 4.0, "steps": 16, "value_bytes": (1, 100, 1500),
     "journal_keep_bytes": 0, "journal_segment_bytes": 4096, "return_after_s": 1e9,
-    "faults": _only(lonely_leader=10.0, heal=6.0),
+    "faults": _only(isolated_leader=10.0, heal=6.0),
 }  # fmt: skip
 _REFILLED: dict[str, Any] = {
     **_LEFT_BEHIND, "clients": 4, "think_s": 0.02, "kinds": ("counter", "append"), "value_bytes": (100,), "steps": 8,
     "step_s": 2.0,
 }  # fmt: skip
-_SHORT_REIGNS: dict[str, Any] = {
+_SHORT_TERMS: dict[str, Any] = {
     "nodes": 5, "replicas": 5, "shards": 1, "clients": 4, "think_s": 0.1, "steps": 30, "step_s": 1.5,
     "sync_s": (0.001, 0.08), "latency_s": (0.001, 0.04), "return_after_s": 1e9, "window_bytes": 1000,
     "message_bytes": 1, "again": 4.0, "drop": 0.0, "reorder": 0.0, "duplicate": 0.0,
-    "faults": _only(short_reigns=6.0, heal=3.0, nothing=3.0),
+    "faults": _only(short_terms=6.0, heal=3.0, nothing=3.0),
 }  # fmt: skip
 _LEADERS: dict[str, Any] = {
     **_SMALL, "steps": 30, "faults": _only(transfer=6.0, kill=3.0, flaky_link=3.0, start=8.0, pause=3.0, heal=2.0),
@@ -246,42 +247,44 @@ _FAILING_DISKS: dict[str, Any] = {
     "faults": _only(disk_error=8.0, power=6.0, power_everywhere=2.0, start=14.0),
 }  # fmt: skip
 _EXPIRING: dict[str, Any] = {
-    **_SMALL, "clients": 8, "think_s": 0.005, "keys": 2, "kinds": ("expiring",), "burst_max": 1, "steps": 8,
+    **_SMALL, "clients": 8, "think_s": 0.005, "keys": 2, "kinds": ("expiring",), "pipeline_max": 1, "steps": 8,
     "step_s": 0.5, "read_mode": "lease", "sync_s": (0.005, 0.03), "faults": _only(nothing=1.0),
 }  # fmt: skip
-_BEHEADED: dict[str, Any] = {
-    **_SMALL, **LONG_VALUES, "value_bytes": (1500, 4000), "steps": 30,
+_INTERRUPTED_CHUNKS: dict[str, Any] = {
+    **_SMALL, **LARGE_VALUES, "value_bytes": (1500, 4000), "steps": 30,
     "faults": _only(kill=6.0, power=3.0, flaky_link=3.0, start=8.0, nothing=1.0),
 }  # fmt: skip
 _WRONG_CLOCKS: dict[str, Any] = {
     **_SMALL, "steps": 20, "kinds": ("expiring",), "faults": _only(wall_clock=4.0, transfer=4.0, kill=2.0, start=6.0),
 }  # fmt: skip
 _LOST_REPLIES: dict[str, Any] = {
-    **_SMALL, **LONG_VALUES, "value_bytes": (1, 30, 100), "clients": 6, "think_s": 0.01, "burst_max": 4, "keys": 2,
+    **_SMALL, **LARGE_VALUES, "value_bytes": (1, 30, 100), "clients": 6, "think_s": 0.01, "pipeline_max": 4, "keys": 2,
     "kinds": ("append", "string"), "steps": 30, "step_s": 0.3, "latency_s": Scenario.latency_s,
     "faults": _only(flaky_link=10.0, nothing=1.0),
 }  # fmt: skip
-_SHORT_LIVES: dict[str, Any] = {
-    **_SMALL, "clients": 3, "burst_max": 2, "keys": 8, "kinds": ("expiring",), "timeout_ms": 300, "steps": 8,
+_SHORT_TTLS: dict[str, Any] = {
+    **_SMALL, "clients": 3, "pipeline_max": 2, "keys": 8, "kinds": ("expiring",), "timeout_ms": 300, "steps": 8,
     "step_s": 0.2, "return_after_s": 0.5, "faults": _only(transfer=1.0),
 }  # fmt: skip
 _BAD_DISK: dict[str, Any] = {
-    **_SMALL, "cache_bytes": 0, "steps": 30, "faults": _only(damage=10.0, kill=2.0, start=8.0, transfer=2.0),
+    **_SMALL, "cache_bytes": 0, "steps": 30, "faults": _only(corruption=10.0, kill=2.0, start=8.0, transfer=2.0),
 }  # fmt: skip
 _BUSY: dict[str, Any] = {"clients": 8, "think_s": 0.005}
 _WAITING: dict[str, Any] = {
-    **_LONELY, "nodes": 5, "kinds": ("list",), "keys": 3, "burst_max": 2, "think_s": 0.02, "timeout_ms": 300,
+    **_ISOLATED_LEADER, "nodes": 5, "kinds": ("list",), "keys": 3, "pipeline_max": 2, "think_s": 0.02,
+    "timeout_ms": 300,
     "steps": 12, "step_s": 0.6, "page_items": 4, "sync_s": Scenario.sync_s, "latency_s": Scenario.latency_s,
-    "read_mode": "lease", "faults": _only(flaky_link=6.0, transfer=4.0, lonely_leader=2.0, heal=3.0),
+    "read_mode": "lease", "faults": _only(flaky_link=6.0, transfer=4.0, isolated_leader=2.0, heal=3.0),
 }  # fmt: skip
 _UNEQUAL_CLOCKS: dict[str, Any] = {
-    **_SMALL, "clients": 1, "think_s": 0.02, "burst_max": 1, "keys": 1, "kinds": ("expiring",), "wall_skew_s": 0.49,
+    **_SMALL, "clients": 1, "think_s": 0.02, "pipeline_max": 1, "keys": 1, "kinds": ("expiring",), "wall_skew_s": 0.49,
     "drift": 0.0, "read_mode": "lease", "timeout_ms": 300, "steps": 30, "step_s": 0.05, "return_after_s": 1e9,
     "latency_s": Scenario.latency_s, "sync_s": Scenario.sync_s, "drop": 0.0, "duplicate": 0.0, "reorder": 0.0,
     "faults": _only(transfer=1.0),
 }  # fmt: skip
 _WATCHING: dict[str, Any] = {
-    **_SMALL, **_BUSY, "kinds": ("transaction", "counter"), "keys": 1, "ponder_s": 0.3, "steps": 30, "burst_max": 1,
+    **_SMALL, **_BUSY, "kinds": ("transaction", "counter"), "keys": 1, "watch_delay_s": 0.3, "steps": 30,
+    "pipeline_max": 1,
     "faults": _only(transfer=8.0, flaky_link=2.0, nothing=2.0),
 }  # fmt: skip
 
@@ -289,7 +292,7 @@ _WATCHING: dict[str, Any] = {
 # --- Raft ---
 
 
-@mutation("an acknowledgement of an earlier term counts", **_SHORT_REIGNS)
+@mutation("an acknowledgement from an earlier term is counted", **_SHORT_TERMS)
 def acks_of_any_term(replace: Callable[..., None]) -> None:
     original = group_module._RECEIVERS[ACK]
 
@@ -301,19 +304,19 @@ def acks_of_any_term(replace: Callable[..., None]) -> None:
 
 @mutation("a follower acknowledges before its fdatasync", **_POWER, **_SLOW_DISK)
 def ack_before_sync(replace: Callable[..., None]) -> None:
-    original = Receiving.acknowledge
+    original = Follower.acknowledge
 
-    def acknowledge(self: Receiving, name: str, next_index: int) -> None:
+    def acknowledge(self: Follower, name: str, next_index: int) -> None:
         if self._reject is not None:
             original(self, name, next_index)
             return
         next_index = min(next_index, self.verified + 1)
         self._send(name, Ack(ACK, self._shard, self._core.term, next_index, True, False, self._echo))
 
-    replace(Receiving, "acknowledge", acknowledge)
+    replace(Follower, "acknowledge", acknowledge)
 
 
-@mutation("the leader counts itself before its fdatasync", **_UNEVEN_DISKS)
+@mutation("the leader counts its own entries before they are synced", **_UNEVEN_DISKS)
 def own_vote_before_sync(replace: Callable[..., None]) -> None:
     original = Core.move_commit
 
@@ -325,7 +328,7 @@ def own_vote_before_sync(replace: Callable[..., None]) -> None:
     replace(Core, "move_commit", move_commit)
 
 
-@mutation("term and vote are answered before they are on the disk", **_FORGETFUL)
+@mutation("votes are sent before the term and vote are durable", **_FULL_POWER_LOSS)
 def state_not_synced(replace: Callable[..., None]) -> None:
     original = ShardLog.setCurrentTerm
 
@@ -336,16 +339,16 @@ def state_not_synced(replace: Callable[..., None]) -> None:
     replace(ShardLog, "setCurrentTerm", set_current_term)
 
 
-@mutation("an APPEND that matches truncates what is behind it", **_LOSSY, **_BUSY)
+@mutation("a matching APPEND truncates the entries after it", **_LOSSY, **_BUSY)
 def truncates_a_matching_tail(replace: Callable[..., None]) -> None:
-    replace(Receiving, "_new_entries", lambda self, entries: entries)
+    replace(Follower, "_new_entries", lambda self, entries: entries)
 
 
-@mutation("an APPEND that does not match moves the commit index", **_LONELY)
+@mutation("an APPEND that does not match moves the commit index", **_ISOLATED_LEADER)
 def commit_by_unverified_append(replace: Callable[..., None]) -> None:
-    take, on_append = Core.take, Receiving.on_append
+    take, on_append = Core.take, Follower.on_append
 
-    def remember(self: Receiving, name: str, message: Any) -> None:
+    def remember(self: Follower, name: str, message: Any) -> None:
         self._core.told_commit = message.commit
         on_append(self, name, message)
 
@@ -354,23 +357,23 @@ def commit_by_unverified_append(replace: Callable[..., None]) -> None:
             message["commit_index"] = self.told_commit
         take(self, name, message)
 
-    replace(Receiving, "on_append", remember)
+    replace(Follower, "on_append", remember)
     replace(Core, "take", pass_on)
 
 
-@mutation("what was not compared with the leader's log is acknowledged", **_SHORT_REIGNS)
+@mutation("entries not verified against the leader's log are acknowledged", **_SHORT_TERMS)
 def acks_of_unverified_entries(replace: Callable[..., None]) -> None:
-    replace(Receiving, "verified", property(lambda self: 1 << 60, lambda self, value: None))
+    replace(Follower, "verified", property(lambda self: 1 << 60, lambda self, value: None))
 
 
-@mutation("a refusal of what was sent before others were heeded counts", **_SHORT_REIGNS)
-def refusals_of_any_time(replace: Callable[..., None]) -> None:
-    original = Sending.acknowledged
+@mutation("a stale rejection rewinds replication", **_SHORT_TERMS)
+def stale_rejections(replace: Callable[..., None]) -> None:
+    original = Replicator.acknowledged
 
-    def acknowledged(self: Sending, name: str, next_index: int, sent: float, **answer: bool) -> None:
+    def acknowledged(self: Replicator, name: str, next_index: int, sent: float, **answer: bool) -> None:
         original(self, name, next_index, float("inf"), **answer)
 
-    replace(Sending, "acknowledged", acknowledged)
+    replace(Replicator, "acknowledged", acknowledged)
 
 
 @mutation("elections start without a PreVote", leader_stays=True)
@@ -382,12 +385,12 @@ def no_prevote(replace: Callable[..., None]) -> None:
     replace(Elections, "tick", tick)
 
 
-@mutation("votes are given while a leader is heard", **_DEAF, read_mode="lease")
+@mutation("votes are granted while a leader is alive", **_DEAF, read_mode="lease")
 def no_stickiness(replace: Callable[..., None]) -> None:
     replace(Elections, "_sticky", property(lambda self: False))
 
 
-@mutation("a vote that comes twice counts twice", **_CONTESTS)
+@mutation("a duplicated vote counts twice", **_CONTESTED_ELECTIONS)
 def votes_count_twice(replace: Callable[..., None]) -> None:
     original = Elections.on_voted
 
@@ -398,29 +401,29 @@ def votes_count_twice(replace: Callable[..., None]) -> None:
     replace(Elections, "on_voted", on_voted)
 
 
-@mutation("a lease lasts longer than the others keep still", **_HALF_DEAF, read_mode="lease")
+@mutation("a lease outlasts the time for which followers withhold votes", **_HALF_DEAF, read_mode="lease")
 def lease_too_long(replace: Callable[..., None]) -> None:
     replace(lease_module, "DRIFT", 2.0)
 
 
-@mutation("a lease leaves no margin for clocks of different speeds", **_PROMPT, read_mode="lease", drift=0.04)
+@mutation("a lease has no margin for clock drift", **_PROMPT, read_mode="lease", drift=0.04)
 def lease_without_margin(replace: Callable[..., None]) -> None:
     replace(lease_module, "DRIFT", 1.0)
 
 
-@mutation("a lease counts from when the answer came", **_PAUSES, read_mode="lease")
+@mutation("a lease starts when the acknowledgement is received", **_PAUSES, read_mode="lease")
 def lease_from_receive_time(replace: Callable[..., None]) -> None:
     original = Lease.answered
     replace(Lease, "answered", lambda self, name, sent: original(self, name, Clock.now()))
 
 
-@mutation("a lease is trusted though clocks stand still with their machine", **_STANDSTILL, read_mode="readindex")
+@mutation("a lease is trusted although a paused machine freezes its clocks", **_FROZEN_CLOCKS, read_mode="readindex")
 def lease_in_a_paused_machine(replace: Callable[..., None]) -> None:
     original = Lease.__init__
     replace(Lease, "__init__", lambda self, others, lasts_s, used: original(self, others, lasts_s, used=True))
 
 
-@mutation("a leader that hands over keeps its lease", **_LEADERS, read_mode="lease")
+@mutation("a leader keeps its lease during a leadership transfer", **_LEADERS, read_mode="lease")
 def lease_kept_in_transfer(replace: Callable[..., None]) -> None:
     replace(Group, "_give_up_lease", lambda self: None)
 
@@ -430,10 +433,10 @@ def reads_before_first_entry(replace: Callable[..., None]) -> None:
     replace(Core, "readable", property(lambda self: self.leader))
 
 
-@mutation("what was answered is applied in some later turn, and the lease does not rest", **_SMALL)
+@mutation("acknowledged writes are applied later without suspending the lease", **_SMALL)
 def reads_before_puts_are_applied(replace: Callable[..., None]) -> None:
     def promise(group: Group, index: int) -> None:
-        group.sending.promised = index
+        group.replicator.promised = index
 
     def apply_answered(self: Leading) -> None:
         if not self._group.leader:
@@ -443,7 +446,11 @@ def reads_before_puts_are_applied(replace: Callable[..., None]) -> None:
     replace(Leading, "apply_acknowledged", apply_answered)
 
 
-@mutation("reads in readindex mode ask nobody", **{**_HALF_DEAF, "clients": 6, "think_s": 0.02}, read_mode="readindex")
+@mutation(
+    "reads in readindex mode do not confirm leadership",
+    **{**_HALF_DEAF, "clients": 6, "think_s": 0.02},
+    read_mode="readindex",
+)
 def reads_without_majority(replace: Callable[..., None]) -> None:
     original = Read.__init__
 
@@ -453,7 +460,7 @@ def reads_without_majority(replace: Callable[..., None]) -> None:
     replace(Read, "__init__", init)
 
 
-@mutation("a snapshot is installed and the log left as it was", **_LEFT_BEHIND)
+@mutation("the log is not reset when a snapshot is installed", **_LEFT_BEHIND)
 def log_not_reset(replace: Callable[..., None]) -> None:
     def installed(self: Group, index: int, term: int) -> None:
         self.jump_to(index)
@@ -465,18 +472,18 @@ def log_not_reset(replace: Callable[..., None]) -> None:
 # --- proposer and server ---
 
 
-@mutation("a read does not wait for the writes before it in its pipeline", burst_max=8)
+@mutation("a read does not wait for earlier writes of its pipeline", pipeline_max=8)
 def own_writes_unseen(replace: Callable[..., None]) -> None:
     for module in (general, batched):
         replace(module, "has_writes_in_flight", lambda connection, batch, proposer: False)
 
 
-@mutation("a read is answered without a lease", **_LONELY, burst_max=1, read_mode="lease")
+@mutation("a read is answered without a lease", **_ISOLATED_LEADER, pipeline_max=1, read_mode="lease")
 def answered_without_lease(replace: Callable[..., None]) -> None:
     answer = batched.BatchedRoute.read
 
     class Before:
-        """A time before the end of any lease, even of one that there never was."""
+        """A time that is earlier than the end of any lease, even one that was never granted."""
 
         def __lt__(self, lease_until: float) -> bool:
             return True
@@ -490,17 +497,17 @@ def answered_without_lease(replace: Callable[..., None]) -> None:
     replace(batched.BatchedRoute, "read", without)
 
 
-@mutation("a value stays at hand when it has changed", **_SMALL, **_BUSY, burst_max=1, kinds=("string",), keys=1)
-def at_hand_for_ever(replace: Callable[..., None]) -> None:
+@mutation("a cached value is not invalidated", **_SMALL, **_BUSY, pipeline_max=1, kinds=("string",), keys=1)
+def cache_not_invalidated(replace: Callable[..., None]) -> None:
     replace(ReadCache, "changed", lambda self, keys, written: None)
 
 
-@mutation("a read without an answer stays behind when its client's writes go", **_LEADERS, **_BUSY, burst_max=8)
+@mutation("a pending read is overtaken by its client's later writes", **_LEADERS, **_BUSY, pipeline_max=8)
 def reads_left_behind(replace: Callable[..., None]) -> None:
     replace(Reads, "join_pending_reads", lambda self, batch: None)
 
 
-@mutation("what a lost leader was sent is proposed again", **_LEADERS, **_BUSY, kinds=("counter", "append"))
+@mutation("a request sent to a lost leader is proposed again", **_LEADERS, **_BUSY, kinds=("counter", "append"))
 def proposes_twice(replace: Callable[..., None]) -> None:
     original = Proposer.link_lost
 
@@ -519,7 +526,7 @@ def forwards_of_any_term(replace: Callable[..., None]) -> None:
     replace(Outcomes, "refuse_stale", lambda self, leads_in: None)
 
 
-@mutation("a read finds keys expired by a clock that no entry has", **_EXPIRING)
+@mutation("a read expires keys by a time that no entry has recorded", **_EXPIRING)
 def expiry_by_one_clock(replace: Callable[..., None]) -> None:
     replace(Machine, "require_certainty", lambda self, args: None)
 
@@ -534,20 +541,22 @@ def own_clock(replace: Callable[..., None]) -> None:
     replace(Machine, "apply", apply)
 
 
-@mutation("an entry from a clock that was ahead stops the time of its shard", **_WRONG_CLOCKS, wall_skew_s=1000.0)
+@mutation("an entry from a clock that was ahead stops its shard's time", **_WRONG_CLOCKS, wall_skew_s=1000.0)
 def time_waits_for_clocks(replace: Callable[..., None]) -> None:
     replace(ShardTime, "now_ms", lambda self: max(self._engine.clock_ms, self._unix_ms()))
 
 
-@mutation("a leader goes by its own wall clock", **_WRONG_CLOCKS, wall_skew_s=1000.0, one_wrong_clock=True, drift=0.0)
+@mutation(
+    "a leader trusts only its own wall clock", **_WRONG_CLOCKS, wall_skew_s=1000.0, one_wrong_clock=True, drift=0.0
+)
 def one_clock_is_believed(replace: Callable[..., None]) -> None:
     replace(TimeOfDay, "heard", lambda self, peer, unix_ms: None)
 
 
-# --- the two logs ---
+# --- journal and storage engine ---
 
 
-@mutation("the applied index is behind the data after a restart", kinds=("counter", "append"), **_POWER)
+@mutation("the applied index lags the data after a restart", kinds=("counter", "append"), **_POWER)
 def index_behind_data(replace: Callable[..., None]) -> None:
     original = Bitcask._start
 
@@ -559,7 +568,7 @@ def index_behind_data(replace: Callable[..., None]) -> None:
     replace(Bitcask, "_start", start)
 
 
-@mutation("the journal is trimmed above the data", **_POWER, journal_keep_bytes=0, segment_bytes=1 << 16)
+@mutation("the journal is trimmed beyond the synced data", **_POWER, journal_keep_bytes=0, segment_bytes=1 << 16)
 def trimmed_too_far(replace: Callable[..., None]) -> None:
     original = Upkeep._trim
 
@@ -571,7 +580,7 @@ def trimmed_too_far(replace: Callable[..., None]) -> None:
     replace(Upkeep, "_trim", trim)
 
 
-@mutation("a torn tail of the journal is taken for whole", **_POWER, **_BUSY, value_bytes=(1, 1, 100, 1500))
+@mutation("a torn tail of the journal is accepted as intact", **_POWER, **_BUSY, value_bytes=(1, 1, 100, 1500))
 def torn_tail_accepted(replace: Callable[..., None]) -> None:
     def read_frame(path: Any, data: Any, stamp: segment.Stamp, at: int) -> segment.Frame | None:
         header = data[at : at + segment.FRAME.size]
@@ -584,8 +593,8 @@ def torn_tail_accepted(replace: Callable[..., None]) -> None:
     replace(segment, "_read_frame", read_frame)
 
 
-@mutation("ends of long commands are judged by entries that their leader does not have", **_BEHEADED)
-def judges_what_will_be_refused(replace: Callable[..., None]) -> None:
+@mutation("large commands are validated against entries that their leader lacks", **_INTERRUPTED_CHUNKS)
+def chunks_of_unmatched_append(replace: Callable[..., None]) -> None:
     original = validation.check_append
 
     def check(log: ShardLog, message: Append, *rest: Any) -> None:
@@ -594,31 +603,31 @@ def judges_what_will_be_refused(replace: Callable[..., None]) -> None:
     replace(replica_module, "check_append", check)
 
 
-@mutation("an fdatasync that failed counts as done", **_SMALL, faults=_only(disk_error=8.0, power=5.0, start=9.0))
+@mutation("a failed fdatasync counts as successful", **_SMALL, faults=_only(disk_error=8.0, power=5.0, start=9.0))
 def sync_error_ignored(replace: Callable[..., None]) -> None:
     original = Journal.sync_done
     replace(Journal, "sync_done", lambda self, sequence, error=None: original(self, sequence))
 
 
-@mutation("after a failed fdatasync the pages in memory are believed", **_FAILING_DISKS)
+@mutation("the page cache is trusted after a failed fdatasync", **_FAILING_DISKS)
 def tail_not_written_again(replace: Callable[..., None]) -> None:
     replace(Recovery, "_write_again", lambda self, file: None)
 
 
-@mutation("a record is believed without a look at its checksum", **_BAD_DISK, kinds=("string",))
-def damage_is_an_answer(replace: Callable[..., None]) -> None:
+@mutation("a record is returned without verifying its checksum", **_BAD_DISK, kinds=("string",))
+def checksum_not_verified(replace: Callable[..., None]) -> None:
     replace(reading, "crc32", lambda data: reading._CRC_RESIDUE)
 
 
-# --- the leader runs, the log carries what was written ---
+# --- execution on the leader and replication of its writes ---
 
 
-@mutation("commands are run while an entry is under way", **_SMALL, **_BUSY, kinds=("counter",), keys=1)
+@mutation("commands are executed while an entry is in flight", **_SMALL, **_BUSY, kinds=("counter",), keys=1)
 def runs_ahead(replace: Callable[..., None]) -> None:
     replace(Leading, "_may_run", property(lambda self: self._group.readable))
 
 
-@mutation("a leader runs commands before an entry of its own term is applied", **_LEADERS, **_BUSY, kinds=("counter",))
+@mutation("a leader executes commands before an entry of its term is applied", **_LEADERS, **_BUSY, kinds=("counter",))
 def runs_before_first_entry(replace: Callable[..., None]) -> None:
     may_run = Leading._may_run.fget
     assert may_run is not None
@@ -629,8 +638,8 @@ def runs_before_first_entry(replace: Callable[..., None]) -> None:
     replace(Leading, "_may_run", property(runs))
 
 
-@mutation("reads see what was run and is not committed", **_SMALL, **_BUSY, kinds=("group", "long"), keys=1)
-def reads_what_was_run(replace: Callable[..., None]) -> None:
+@mutation("reads see executed but uncommitted writes", **_SMALL, **_BUSY, kinds=("group", "long"), keys=1)
+def reads_uncommitted_writes(replace: Callable[..., None]) -> None:
     run_all, read = Executor.run, Machine.read
     newest: WeakKeyDictionary[Executor, tuple[int, Any]] = WeakKeyDictionary()
 
@@ -652,7 +661,7 @@ def reads_what_was_run(replace: Callable[..., None]) -> None:
     replace(Machine, "read", read_early)
 
 
-@mutation("a run that is dropped has changed strings in memory", **_SMALL, **_BUSY, kinds=("long",), keys=1)
+@mutation("an abandoned execution leaves changed strings in memory", **_SMALL, **_BUSY, kinds=("long",), keys=1)
 def dropped_run_leaves_strings(replace: Callable[..., None]) -> None:
     original = Db.end
 
@@ -666,7 +675,7 @@ def dropped_run_leaves_strings(replace: Callable[..., None]) -> None:
     replace(Db, "end", end)
 
 
-@mutation("only who has run a command knows when its key expires", **_SHORT_LIVES)
+@mutation("only the node that executed a command tracks its key's expiry", **_SHORT_TTLS)
 def deadlines_of_own_runs(replace: Callable[..., None]) -> None:
     original = Bitcask.append
 
@@ -681,7 +690,7 @@ def deadlines_of_own_runs(replace: Callable[..., None]) -> None:
     replace(Bitcask, "append", append)
 
 
-@mutation("a write that finds nothing to write gets no entry", **_UNEQUAL_CLOCKS)
+@mutation("a write that changes nothing gets no entry", **_UNEQUAL_CLOCKS)
 def no_entry_for_nothing(replace: Callable[..., None]) -> None:
     original = Leading._run
 
@@ -696,7 +705,7 @@ def no_entry_for_nothing(replace: Callable[..., None]) -> None:
     replace(Leading, "_run", run_batches)
 
 
-@mutation("replies are given when commands were run", **_LONELY)
+@mutation("replies are sent after execution instead of after commit", **_ISOLATED_LEADER)
 def replies_before_commit(replace: Callable[..., None]) -> None:
     original = Leading._propose
 
@@ -708,12 +717,12 @@ def replies_before_commit(replace: Callable[..., None]) -> None:
     replace(Leading, "_propose", propose)
 
 
-@mutation("an entry is taken for the one that was proposed in its place", **_LONELY)
+@mutation("an entry is mistaken for another term's proposal at the same index", **_ISOLATED_LEADER)
 def proposals_of_any_term(replace: Callable[..., None]) -> None:
     replace(Outcomes, "proposal_at", lambda self, index, term: self.proposals.pop(index, None))
 
 
-@mutation("a node takes replies from any entry that answers it", **_BUSY, kinds=("counter",))
+@mutation("a node takes replies from an entry of another request", **_BUSY, kinds=("counter",))
 def replies_to_another_request(replace: Callable[..., None]) -> None:
     original = Applying._applied
 
@@ -729,12 +738,12 @@ def replies_to_another_request(replace: Callable[..., None]) -> None:
     replace(Applying, "_applied", applied)
 
 
-@mutation("a forwarded request is divided between entries", **_LEADERS, **_BUSY, kinds=("counter",), burst_max=8)
+@mutation("a forwarded request is split across entries", **_LEADERS, **_BUSY, kinds=("counter",), pipeline_max=8)
 def requests_divided(replace: Callable[..., None]) -> None:
     original = Leading._take
 
     def take(self: Leading) -> list[ClientBatch]:
-        """The first command goes ahead; the others' entry names the request."""
+        """Takes only the first command; the entry of the remaining ones names the request."""
         batch = self._outcomes.queue[0]
         if batch.origin is None or batch.request == 0 or len(batch.runs) != 1 or len(batch.sinks) < 2:
             return original(self)
@@ -752,7 +761,9 @@ def requests_divided(replace: Callable[..., None]) -> None:
     replace(Leading, "_origins", origins)
 
 
-@mutation("a node does not find in its log what it has forwarded", **_LEADERS, **_BUSY, kinds=("counter", "append"))
+@mutation(
+    "a node does not recognize its forwarded requests in the log", **_LEADERS, **_BUSY, kinds=("counter", "append")
+)
 def log_not_searched(replace: Callable[..., None]) -> None:
     def applied(self: Applying, entry: Entry, proposal: Any) -> None:
         if proposal is not None:
@@ -761,8 +772,8 @@ def log_not_searched(replace: Callable[..., None]) -> None:
     replace(Applying, "_applied", applied)
 
 
-@mutation("a request whose replies were too long for its entry is run again", **_LOST_REPLIES)
-def long_replies_asked_again(replace: Callable[..., None]) -> None:
+@mutation("a request whose replies were too large for its entry is executed again", **_LOST_REPLIES)
+def large_replies_executed_again(replace: Callable[..., None]) -> None:
     original = Outcomes.settle_forwarded
 
     def settle(self: Outcomes, request: int, encoded: bytes) -> None:
@@ -774,7 +785,7 @@ def long_replies_asked_again(replace: Callable[..., None]) -> None:
     replace(Outcomes, "settle_forwarded", settle)
 
 
-@mutation("a snapshot holds nothing of what was under way", **_REFILLED)
+@mutation("requests in flight are retried after a snapshot that may contain them", **_REFILLED)
 def snapshot_without_requests(replace: Callable[..., None]) -> None:
     def installed(self: Outcomes) -> None:
         proposed = [batch for proposal in self.proposals.values() for batch in proposal.batches]
@@ -786,7 +797,7 @@ def snapshot_without_requests(replace: Callable[..., None]) -> None:
     replace(Outcomes, "installed", installed)
 
 
-@mutation("what was not applied for sure is given up", **_LEADERS, **_BUSY)
+@mutation("a request that was certainly not applied is failed instead of retried", **_LEADERS, **_BUSY)
 def gives_up_early(replace: Callable[..., None]) -> None:
     def requeue(self: Outcomes, batches: list[ClientBatch]) -> None:
         for batch in batches:
@@ -798,12 +809,12 @@ def gives_up_early(replace: Callable[..., None]) -> None:
     replace(Outcomes, "requeue", requeue)
 
 
-@mutation("EXEC does not look at the watched keys", **_SMALL, **_BUSY, kinds=("transaction",), keys=2)
+@mutation("EXEC ignores the watched keys", **_SMALL, **_BUSY, kinds=("transaction",), keys=2)
 def watched_keys_ignored(replace: Callable[..., None]) -> None:
     replace(Executor, "_is_unchanged_since_watch", lambda self, watched: True)
 
 
-@mutation("watched keys are judged by what they hold", **_WATCHING)
+@mutation("watched keys are compared by value", **_WATCHING)
 def watched_by_value(replace: Callable[..., None]) -> None:
     def is_the_same(self: Executor, watched: Watched) -> bool:
         return not self._db.has_written(watched.key) and self._db.fingerprint(watched.key) == watched.fingerprint
@@ -811,8 +822,8 @@ def watched_by_value(replace: Callable[..., None]) -> None:
     replace(Executor, "_is_unchanged_since_watch", is_the_same)
 
 
-@mutation("the stamp of a watched key may be one that another leader has given", **_WATCHING)
-def stamps_of_another_leader(replace: Callable[..., None]) -> None:
+@mutation("two leaders can give a watched key the same version", **_WATCHING)
+def versions_of_another_leader(replace: Callable[..., None]) -> None:
     original = Watches.clear
 
     def clear(self: Watches) -> None:
@@ -822,8 +833,8 @@ def stamps_of_another_leader(replace: Callable[..., None]) -> None:
     replace(Watches, "clear", clear)
 
 
-@mutation("entries of version 0.1.0 judge watched keys by a leader's stamps", **_SMALL, inherits=True)
-def old_entries_by_stamps(replace: Callable[..., None]) -> None:
+@mutation("entries of version 0.1.0 check watched keys by a leader's versions", **_SMALL, inherits=True)
+def old_entries_by_versions(replace: Callable[..., None]) -> None:
     original = Executor.run
 
     def run_by_stamps(self: Executor, *args: Any, is_untouched: Any = None, **options: Any) -> Any:
@@ -832,21 +843,21 @@ def old_entries_by_stamps(replace: Callable[..., None]) -> None:
     replace(Executor, "run", run_by_stamps)
 
 
-@mutation("entries of version 0.1.0 are passed over", **_SMALL, inherits=True)
+@mutation("entries of version 0.1.0 are skipped", **_SMALL, inherits=True)
 def old_entries_passed_over(replace: Callable[..., None]) -> None:
     replace(legacy, "apply", lambda machine, index, term, content: machine.apply_nothing(index, term))
 
 
-# --- clients that wait for keys ---
+# --- blocked clients ---
 
 
-@mutation("a leader does not ask whom earlier ones have served", **_WAITING)
+@mutation("a leader does not check which waiters earlier leaders have served", **_WAITING)
 def served_by_two_leaders(replace: Callable[..., None]) -> None:
     replace(Lines, "_reply_to", lambda self, name, known: None)
 
 
-@mutation("tickets are lost with their leader", **_WAITING)
-def tickets_not_given_again(replace: Callable[..., None]) -> None:
+@mutation("waiters are not registered again with a new leader", **_WAITING)
+def waiters_not_registered_again(replace: Callable[..., None]) -> None:
     replace(Blocked, "register_again", lambda self: None)
 
 
@@ -857,7 +868,7 @@ _MISTAKES: dict[str, Any] = {
 
 @mutation("a directory is accepted although it lacks a run that a peer remembers", **_MISTAKES)
 def old_copies_accepted(replace: Any) -> None:
-    replace(Claim, "has_had", lambda self, run: run.directory == self.directory)
+    replace(Claim, "includes", lambda self, run: run.directory == self.directory)
 
 
 @mutation("a node takes part with the directory of another node", **_MISTAKES)
@@ -866,10 +877,10 @@ def owner_ignored(replace: Any) -> None:
 
 
 def find(name: str, seeds: Iterable[int]) -> tuple[int, Result | None]:
-    """Runs seeds with the mistake in place until one fails that does not without it.
+    """Runs seeds with the bug planted until one fails that passes without it.
 
-    Returns how many were run, and the one that failed. Raises AssertionError for a seed that fails either way, and for
-    a mistake that does not fit the code any more: that would be found by whoever calls it.
+    Returns the number of seeds run and the failing result. Raises AssertionError if a seed fails either way, or if the
+    patch no longer fits the code, which would otherwise look like a detection.
     """
     chosen = MUTATIONS[name]
     count = 0
@@ -882,13 +893,13 @@ def find(name: str, seeds: Iterable[int]) -> tuple[int, Result | None]:
                 raise AssertionError(f"{name} does not fit the code: {result.failure}")
             sane = run(seed, chosen.bias)
             if sane.failure:
-                raise AssertionError(f"not the mistake's doing: {sane}")
+                raise AssertionError(f"the seed also fails without the bug: {sane}")
             return count, result
     return count, None
 
 
 def search(names: list[str], starts: dict[str, int] | None = None, seeds_max: int = SEEDS_MAX) -> int:
-    """Prints for each mistake how many seeds it takes, from `starts` on. Returns 1 if one is not found."""
+    """Prints the first seed that detects each bug, searching from `starts`. Returns 1 if a bug goes undetected."""
     missed = 0
     for name in names or MUTATIONS:
         started, start = time.monotonic(), (starts or {}).get(name, 0)
@@ -903,5 +914,5 @@ def search(names: list[str], starts: dict[str, int] | None = None, seeds_max: in
 
 
 def search_known() -> int:
-    """The same from where each was found before: quick, as long as the code has not changed much."""
+    """Searches for every bug from its recorded seed, which is fast unless the order of events has changed."""
     return search([], FOUND_BY)

@@ -1,9 +1,9 @@
-"""Links between simulated nodes: one per pair, in order, lossy where Raft must stand it, cut and healed at will.
+"""The simulated network: one ordered link per pair of nodes, which can be cut and healed.
 
-What was said on a link may come again, however old it is.
+Raft messages can also be dropped, duplicated, reordered, or replayed however old they are.
 
-A cut may be known to both ends at once (`notice`, as when a connection is reset) or to nobody until the silence is
-too long, and it may be in one direction only. What is under way on a link that breaks is lost.
+A cut is either noticed by both ends immediately (`notice`, like a connection reset) or only after a timeout, and it can
+affect one direction only. Messages in flight on a link that breaks are lost.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 DEAD_AFTER_S = 4.0
-SAID_MAX = 100  # messages of a link that may come again
+REPLAY_MAX = 100  # how many past messages of a link can be replayed
 REDIAL_S = 0.3
 
 
 class Network:
-    """Who hears whom, and how well."""
+    """The links between all nodes, with their latency and faults."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -33,10 +33,10 @@ class Network:
         self.drop = self.duplicate = self.reorder = self.again = 0.0
         self.late_s = 2.0
         self.cut: set[tuple[str, str]] = set()  # (from, to)
-        self.up: dict[tuple[str, str], int] = {}  # in both directions: the number of the link
+        self.up: dict[tuple[str, str], int] = {}  # the link's number, stored for both directions
         self._links = 0
         self._last_arrival: dict[tuple[str, str], float] = {}
-        self._said: dict[tuple[str, int], deque[bytes]] = defaultdict(partial(deque, maxlen=SAID_MAX))
+        self._history: dict[tuple[str, int], deque[bytes]] = defaultdict(partial(deque, maxlen=REPLAY_MAX))
 
     def linked(self, one: str, other: str) -> bool:
         return (one, other) in self.up
@@ -44,7 +44,7 @@ class Network:
     # -- messages
 
     def post(self, source: str, target: str, messages: list[Any]) -> None:
-        """One turn's messages of one node to another."""
+        """Sends the messages of one loop iteration from one node to another."""
         link = self.up.get((source, target))
         if link is None:
             return
@@ -54,7 +54,7 @@ class Network:
         self._last_arrival[source, target] = arrival
         for message in messages:
             payload = encode(message)
-            if not lossy or message[0] > REPLICA_KIND_MAX:  # no proposer has to stand more than a link does
+            if not lossy or message[0] > REPLICA_KIND_MAX:  # only Raft must tolerate faults that TCP does not have
                 self._send(arrival, source, target, link, payload)
                 continue
             for _ in range(1 + (rng.random() < self.duplicate)):
@@ -62,10 +62,10 @@ class Network:
                     continue
                 late_s = rng.random() * rng.choice((0.01, 0.1, self.late_s)) if rng.random() < self.reorder else 0.0
                 self._send(arrival + late_s, source, target, link, payload)
-            said = self._said[target, link]
-            said.append(payload)
+            history = self._history[target, link]
+            history.append(payload)
             for _ in range(int(self.again + rng.random())):
-                self._send(arrival, source, target, link, rng.choice(said))
+                self._send(arrival, source, target, link, rng.choice(history))
 
     def _send(self, arrival: float, source: str, target: str, link: int, payload: bytes) -> None:
         node = self._world.nodes[target]
@@ -81,7 +81,7 @@ class Network:
     # -- links
 
     def cut_off(self, one: str, other: str, *, notice: bool, both: bool = True) -> None:
-        """`other` hears `one` no more, nor the other way round if `both`."""
+        """Drops messages from `one` to `other`, and in the opposite direction too if `both` is set."""
         self.cut.add((one, other))
         if both:
             self.cut.add((other, one))
@@ -99,7 +99,7 @@ class Network:
         return (one, other) in self.cut or (other, one) in self.cut
 
     def partition(self, *groups: str, notice: bool, both: bool = True) -> None:
-        """Only nodes that are in a group together hear each other; with `both` unset the first group hears all."""
+        """Cuts the links between nodes that share no group. Unless `both` is set, the first group still receives."""
         names = self._world.names
         for one in names:
             for other in names:
@@ -108,7 +108,7 @@ class Network:
                     self.cut_off(first, second, notice=notice, both=both)
 
     def heal(self) -> None:
-        """All cuts end. A link that had one is made anew: what it lost would never come."""
+        """Ends all cuts. An affected link is reconnected, because the messages that it lost will never arrive."""
         cut, self.cut = self.cut, set()
         for one, other in sorted(cut):
             if (one, other) in self.up:
@@ -124,7 +124,7 @@ class Network:
             self._world.at(self._world.now, node, partial(node.link_down, peer))
 
     def redial(self) -> None:
-        """Makes the links that could be there."""
+        """Connects every pair of running nodes that has neither a link nor a cut."""
         world = self._world
         for one in world.names:
             for other in world.names:

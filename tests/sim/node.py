@@ -78,16 +78,16 @@ class SimReplica(Replica):
             world.at(world.now, None, partial(world.elected, self.host))
 
     @property
-    def is_whole(self) -> bool:
+    def is_healthy(self) -> bool:
         return self.damage is None and self.group.votes
 
-    def look_for_damage(self) -> None:
-        """Meets what nobody has met so far."""
+    def scan_for_corruption(self) -> None:
+        """Reads all data, so that any undetected corruption is found."""
         with suppress(Damaged):
             self.digest()
 
     def digest(self) -> tuple[int, int, bytes, int]:
-        """What it holds: applied index, the machine's clock, digest and number of keys (those due to expire too)."""
+        """Returns the applied index, the shard's clock, and the digest and number of keys, including expired ones."""
         self.machine.db.now_ms = 0
         steps = digest(self.machine.db)
         while True:
@@ -149,7 +149,7 @@ class SimPeers:
 
     def unblock(self, name: str) -> None:
         if self._node.own_directory is not None:
-            raise Broken(f"{self._node.name} works with {name}, although it has the wrong directory")
+            raise Broken(f"{self._node.name} exchanges messages with {name}, although it has the wrong directory")
         if name not in self.links:
             self.links[name] = None
             self._core.link_up(name)
@@ -178,7 +178,7 @@ class SimSyncer:
 
     def request_at_once(self, descriptors: tuple[int, ...], sequence: int) -> None:
         world = self._node.world
-        if world.in_step and not self._is_syncing and self._node.sync_s[0] < 0.001 and world.rng.random() < 0.9:
+        if world.inline_sync and not self._is_syncing and self._node.sync_s[0] < 0.001 and world.rng.random() < 0.9:
             self._inline = (descriptors, sequence)
         else:
             self.request(descriptors, sequence)
@@ -211,7 +211,7 @@ class SimSyncer:
 
 
 class SimNode:
-    """One node. `life` counts its processes."""
+    """One node. `life` is its incarnation number, which changes whenever its process starts or ends."""
 
     def __init__(self, world: World, name: str) -> None:
         self.world = world
@@ -220,9 +220,9 @@ class SimNode:
         self.life = 0
         self.up = False
         self.dies_by_power = False
-        self.stands = False
-        self.stands_since = self.stands_until = 0.0
-        self.kept: list[Callable[[], None]] = []
+        self.is_paused = False
+        self.paused_since = self.paused_until = 0.0
+        self.deferred: list[Callable[[], None]] = []
         self.clock_rate, self.clock_offset = 1.0, 0.0
         self.wall_offset_s = 0.0
         self.sync_s = world.sync_s
@@ -230,22 +230,22 @@ class SimNode:
         self.casks: list[Bitcask] = []
         self.journal: Journal | None = None
         self.core: NodeCore
-        self.own_directory: Image | None = None  # kept aside while the node has a wrong one
-        self.backup: tuple[str, int, Image] | None = None  # id of the directory, its last run, its files
+        self.own_directory: Image | None = None  # the node's real directory while it runs with a wrong one
+        self.backup: tuple[str, int, Image] | None = None  # the directory's id, its last run and its files
 
     def clock(self) -> float:
-        """CLOCK_BOOTTIME as this node has it."""
-        return self.clock_offset + (self.world.now - self._stood_s()) * self.clock_rate
+        """Returns this node's CLOCK_BOOTTIME."""
+        return self.clock_offset + (self.world.now - self._frozen_s()) * self.clock_rate
 
     def wall_s(self) -> float:
-        """CLOCK_REALTIME."""
-        return self.wall_offset_s + self.world.now - self._stood_s()
+        """Returns this node's CLOCK_REALTIME."""
+        return self.wall_offset_s + self.world.now - self._frozen_s()
 
-    def _stood_s(self) -> float:
-        """For how long its clocks have stood since this pause began."""
-        return self.world.now - self.stands_since if self.stands and self.world.scenario.clocks_stand else 0.0
+    def _frozen_s(self) -> float:
+        """Returns how long the node's clocks have been frozen in the current pause."""
+        return self.world.now - self.paused_since if self.is_paused and self.world.scenario.clocks_freeze else 0.0
 
-    # -- life
+    # -- lifecycle
 
     def config(self) -> Config:
         world = self.world
@@ -262,13 +262,13 @@ class SimNode:
         )
 
     def start(self) -> None:
-        """A new process. It may die on the way."""
+        """Starts a new process, which may die during startup."""
         world = self.world
         self.life += 1
         self.up = True
-        self.stands = False
-        self.stands_until = 0.0
-        self.kept = []
+        self.is_paused = False
+        self.paused_until = 0.0
+        self.deferred = []
         self.replicas = {}
         world.story.tell(self.name, "starts")
         world.act(self, self._open)
@@ -296,7 +296,7 @@ class SimNode:
         )
         self.core = core = NodeCore(Live(config), world.topology, directory, environment)
         core.server.fault = _raise
-        if not world.in_step:
+        if not world.inline_sync:
             core.pace.look = lambda _gathered: None
         for interval_s, action in ((TICK_S, core.tick), (MAINTENANCE_S, core.maintain), (PING_S, core.peers.ping)):
             world.later(world.rng.random() * interval_s, partial(self._repeat, interval_s, action))
@@ -318,10 +318,10 @@ class SimNode:
         return self.up and self.core.server.access.known
 
     def kill(self, *, power: bool = False) -> None:
-        """The process ends at once; with `power` its disk forgets, too."""
+        """Ends the process immediately. With `power`, the disk also loses unsynced data."""
         self.up = False
         self.life += 1
-        self.kept = []
+        self.deferred = []
         self.world.story.tell(self.name, "loses power" if power else "is killed")
         for other in self.world.names:
             if other != self.name:
@@ -348,36 +348,36 @@ class SimNode:
         self.world.ended(self)
 
     def pause(self, seconds: float) -> None:
-        self.world.story.tell(self.name, "stands still", f"for {seconds:.3f} s")
-        if not self.stands:
-            self.stands, self.stands_since = True, self.world.now
-        self.stands_until = max(self.stands_until, self.world.now + seconds)
-        self.world.at(self.stands_until, None, partial(self._go_on, self.life))
+        self.world.story.tell(self.name, "is paused", f"for {seconds:.3f} s")
+        if not self.is_paused:
+            self.is_paused, self.paused_since = True, self.world.now
+        self.paused_until = max(self.paused_until, self.world.now + seconds)
+        self.world.at(self.paused_until, None, partial(self._resume_if_due, self.life))
 
-    def go_on(self) -> None:
-        """The pause is over, now."""
-        self.stands_until = self.world.now
-        self._go_on(self.life)
+    def resume(self) -> None:
+        """Ends the pause now."""
+        self.paused_until = self.world.now
+        self._resume_if_due(self.life)
 
-    def _go_on(self, life: int) -> None:
-        if life == self.life and self.stands and self.stands_until <= self.world.now:
-            stood_s, self.stands = self._stood_s(), False
-            if stood_s:
-                self.clock_offset -= stood_s * self.clock_rate
-                self.wall_offset_s -= stood_s
-                self.world.at(self.world.now + self.world.rng.random(), None, partial(self._set_wall_clock, stood_s))
-            kept, self.kept = self.kept, []
-            for action in kept:
+    def _resume_if_due(self, life: int) -> None:
+        if life == self.life and self.is_paused and self.paused_until <= self.world.now:
+            frozen_s, self.is_paused = self._frozen_s(), False
+            if frozen_s:
+                self.clock_offset -= frozen_s * self.clock_rate
+                self.wall_offset_s -= frozen_s
+                self.world.at(self.world.now + self.world.rng.random(), None, partial(self._set_wall_clock, frozen_s))
+            deferred, self.deferred = self.deferred, []
+            for action in deferred:
                 self.world.first(self, action)
 
-    def _set_wall_clock(self, stood_s: float) -> None:
-        """Something has told the machine what time it is."""
-        self.wall_offset_s += stood_s
+    def _set_wall_clock(self, frozen_s: float) -> None:
+        """Corrects the wall clock after a pause, as NTP would."""
+        self.wall_offset_s += frozen_s
 
     def fatal(self, error: BaseException) -> NoReturn:
-        """respkv stops the node: right if the disk failed or the directory is wrong, a bug otherwise."""
+        """Handles a fatal error. It is expected after a disk fault or with a wrong directory, and a bug otherwise."""
         is_refusal = isinstance(error, manifest.WrongDirectory) and self.own_directory is not None
-        if not is_refusal and not isinstance(error, Injected | Failed if self.disk.hurt else ()):
+        if not is_refusal and not isinstance(error, Injected | Failed if self.disk.has_failed else ()):
             self.world.watch.node_failed(self, error)
         self.world.story.tell(self.name, "stops", str(error).replace(str(self.world.root), ""))
         raise Died
@@ -394,15 +394,15 @@ class SimNode:
         self.core.peers.block(peer)
         self.core.peers.gate.link_down(peer)
 
-    # -- at the end
+    # -- final checks
 
     def leftovers(self) -> list[str]:
-        """What should be gone once nothing is under way."""
+        """Describes the state that should have been released once nothing is in flight."""
         found = []
         for proposer in self.core.proposers:
             outcomes = proposer.outcomes
             open_ones = {
-                "gathered": proposer.batcher.callers,
+                "batched": proposer.batcher.callers,
                 "queued": outcomes.queue,
                 "forwarded": outcomes.forwards,
                 "proposed": outcomes.proposals,
@@ -410,9 +410,9 @@ class SimNode:
             }
             found += [f"shard {proposer.shard}: {name}" for name, left in open_ones.items() if left]
             if len(proposer.blocked):
-                found.append(f"shard {proposer.shard}: clients that wait for keys")
+                found.append(f"shard {proposer.shard}: blocked clients")
             if proposer.machine is not None and proposer.machine.wait_queues.of_key:
-                found.append(f"shard {proposer.shard}: tickets {proposer.machine.wait_queues.of_key}")
+                found.append(f"shard {proposer.shard}: waiters {proposer.machine.wait_queues.of_key}")
             if proposer.reads.asked:
                 found.append(f"shard {proposer.shard}: forwarded reads")
             if proposer.pending_bytes:
@@ -420,13 +420,13 @@ class SimNode:
         for replica in self.replicas.values():
             group = replica.group
             where = f"shard {replica.shard.id}"
-            if group.receiving._held or group.elections._held:
+            if group.follower._held or group.elections._held:
                 found.append(f"{where}: held acknowledgements or votes")
-            if group.leader and any(window.bytes or window.sent for window in group.sending._windows.values()):
+            if group.leader and any(window.bytes or window.sent for window in group.replicator._windows.values()):
                 found.append(f"{where}: a window that is not empty")
             if replica.snapshots.senders or replica.receiver.busy or replica.store.incoming_path.exists():
-                found.append(f"{where}: a snapshot under way")
+                found.append(f"{where}: a snapshot transfer")
             if any(Orphans(replica.engine, set()).find()):
-                found.append(f"{where}: parts of collections that are gone")
+                found.append(f"{where}: orphaned pages of collections")
         found += [f"client {number}" for number in self.server.busy_clients()]
         return found

@@ -1,7 +1,7 @@
-"""Where the simulation takes the place of the operating system: clocks, randomness, and what runs beside the loop.
+"""The patches that replace what `Environment` does not inject: global clocks, randomness, tasks and size limits.
 
-`installed(world)` points the modules of respkv at a world for the time of a `with` block. A name that is no longer
-where it is looked for fails at once, so that nothing real is left in the simulation unnoticed.
+`installed(world)` points respkv's modules at a world for the duration of a `with` block. Patching a name that does not
+exist fails immediately, so that no real clock or thread remains in the simulation unnoticed.
 """
 
 from __future__ import annotations
@@ -60,31 +60,31 @@ if TYPE_CHECKING:
 
 
 BELIEVED_AFTER_S = 1.5
-KNOWN_SEEDS = 1000  # those that are known to find something are among these, and stay what they are
-PAGES_BYTES = 5000  # of collections in memory, in every third world behind them
-SLOTS = 64  # a simulated keyspace: walks over all slots cost less
+KNOWN_SEEDS = 1000  # the recorded seeds are below this, and must keep their behaviour
+PAGES_BYTES = 5000  # the page cache of collections, in every third seed above KNOWN_SEEDS
+SLOTS = 64  # a small keyspace makes scans of all slots cheap
 
 
 def few_slots(key: bytes) -> int:
-    """In the place of `respkv.cluster.slots.slot_of`."""
+    """Replaces `respkv.cluster.slots.slot_of`."""
     return slot_of(key) % SLOTS
 
 
 def few_buckets(key: bytes) -> int:
-    """In the place of `respkv.keyspace.system.bucket_of`."""
+    """Replaces `respkv.keyspace.system.bucket_of`."""
     bucket = bucket_of(key)
     return few_slots(key) if bucket < RECORDS_BUCKET else bucket
 
 
 class SortedNodes(set[LibraryNode]):
-    """The library keeps the other replicas in a set; its order must come from the seed, not from PYTHONHASHSEED."""
+    """Replaces PySyncObj's set of replicas with one whose order does not depend on PYTHONHASHSEED."""
 
     def __iter__(self) -> Iterator[LibraryNode]:
         return iter(sorted(super().__iter__(), key=lambda node: str(node.id)))
 
 
 class Pause:
-    """What a coroutine of the simulation waits for: some time, or a job done by the worker."""
+    """An awaitable in the simulation: either a delay or a job for the worker."""
 
     def __init__(self, seconds: float = 0.0, job: Job | None = None) -> None:
         self.seconds = seconds
@@ -95,7 +95,7 @@ class Pause:
 
 
 class Task:
-    """A coroutine that the world drives; in the places where `asyncio.Task` stands."""
+    """Replaces `asyncio.Task`: a coroutine that is driven by the world's events."""
 
     def __init__(self, world: World, coroutine: Coroutine[Pause, None, None]) -> None:
         self._world = world
@@ -112,7 +112,7 @@ class Task:
             self._world.later(0.0, coroutine.close)
 
     def close(self) -> None:
-        """Its process has ended."""
+        """Discards the coroutine because its process has ended."""
         coroutine, self._coroutine = self._coroutine, None
         if coroutine is not None and not coroutine.cr_running:
             coroutine.close()
@@ -132,18 +132,18 @@ class Task:
             self._world.later(self._world.work_s(), lambda: self._work(pause.job))
 
     def _work(self, job: Job | None) -> None:
-        """The job runs on another thread: even if nobody waits for it any more."""
+        """Runs the job even if the task was cancelled, as a real thread would."""
         assert job is not None
         error: BaseException | None = None
         try:
             job()
-        except Exception as caught:  # noqa: BLE001 - handed to the coroutine, as the worker does
+        except Exception as caught:  # noqa: BLE001 - passed to the coroutine, as the real worker does
             error = caught
         self._world.later(self._world.work_s(), lambda: self._step(error))
 
 
 class Worker:
-    """In the place of `respkv.system.threads.Worker`."""
+    """Replaces `respkv.system.threads.Worker`."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -160,12 +160,12 @@ class Worker:
         def work() -> None:
             nonlocal ended
             if ended:
-                return  # somebody could not wait
+                return  # a synchronous wait has already run it
             ended = True
             error: BaseException | None = None
             try:
                 job()
-            except Exception as caught:  # noqa: BLE001 - handed on, as the worker does
+            except Exception as caught:  # noqa: BLE001 - passed to `done`, as the real worker does
                 error = caught
             self._world.later(self._world.work_s(), lambda: done(error))
 
@@ -174,7 +174,7 @@ class Worker:
 
 
 class Timer:
-    """In the place of `asyncio.TimerHandle`."""
+    """Replaces `asyncio.TimerHandle`."""
 
     def __init__(self, action: Callable[[], None]) -> None:
         self._action: Callable[[], None] | None = action
@@ -188,7 +188,7 @@ class Timer:
 
 
 class _Asyncio:
-    """In the place of the module `asyncio` where tasks and timers are made."""
+    """Replaces the module `asyncio` in the modules that create tasks and timers."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -210,7 +210,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         def __init__(self, *args: Any) -> None:
             super().__init__(*args)
             self._context.rng = rng = random.Random(world.rng.getrandbits(32))
-            self.suspender.now = rng.random  # a run is suspended at most checks of its pages, or at none
+            self.suspender.now = rng.random  # suspends an execution at most page checks, or at none
             if world.seed > KNOWN_SEEDS and world.seed % 3 == 0:
                 self.db.pages.limit(PAGES_BYTES)
 
@@ -227,7 +227,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         __hash__ = ShardLog.__hash__
 
     class SimRead(Read):
-        """Remembers how much of each shard had been applied anywhere when it was asked."""
+        """A read that records each shard's highest applied index, on any node, at the time it arrived."""
 
         __slots__ = ("seen",)
 
@@ -248,7 +248,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
     fail_batch = Outcomes.fail
 
     class SimOs:
-        """`os` with a random salt that comes from the seed."""
+        """Replaces the module `os` with one whose `urandom` depends on the seed."""
 
         def __getattr__(self, name: str) -> Any:
             return getattr(_os, name)
@@ -257,7 +257,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
             return world.rng.randbytes(count)
 
     class SimTime:
-        """`time` where wall clocks are asked."""
+        """Replaces the module `time` in the modules that read the wall clock."""
 
         def time(self) -> float:
             return world.wall_s()
@@ -278,11 +278,11 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
     ]
     seams += [
         (clock_module.Clock, "now", staticmethod(world.clock)),
-        (journal_module, "PAGESIZE", 64),  # of segments of 4 KiB
+        (journal_module, "PAGESIZE", 64),  # segments are as small as 4 KiB
         (journal_module, "ShardLog", SimLog),
         (timeofday_module, "BELIEVED_AFTER_S", BELIEVED_AFTER_S),
         (timeofday_module, "time", SimTime()),
-        (executor_module, "LONG_RUN_S", math.inf),  # of real time
+        (executor_module, "LONG_RUN_S", math.inf),  # it is measured in real time
         (placement_module, "BUSY_PER_S", world.scenario.busy_per_s),
         (placement_module, "LOOK_S", 0.3),
         (placement_module, "QUIET_S", world.return_after_s),
@@ -290,7 +290,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         (replica_module, "Machine", SimMachine),
         (store_module, "LAYOUT", {**LAYOUT, "bucket_of": few_buckets}),
         (reads_module, "Read", SimRead),
-        *_long_values(world.scenario.mib),
+        *_large_value_limits(world.scenario.mib),
         (sending_module, "MESSAGE_BYTES", world.scenario.message_bytes),
         (sending_module, "WINDOW_BYTES", world.scenario.window_bytes),
         (Reads, "_answer", answer),
@@ -310,8 +310,8 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
     return seams
 
 
-def _long_values(mib: int) -> list[tuple[Any, str, Any]]:
-    """All that respkv measures in MiB on the way of a long value."""
+def _large_value_limits(mib: int) -> list[tuple[Any, str, Any]]:
+    """Returns patches that scale every MiB-sized limit on the path of a large value down to `mib` bytes."""
     if mib == Scenario.mib:
         return []
     return [
@@ -332,8 +332,8 @@ def _long_values(mib: int) -> list[tuple[Any, str, Any]]:
 
 @contextmanager
 def installed(world: World) -> Iterator[None]:
-    """Everything below respkv's own code is the world's."""
-    random.seed(world.seed)  # the library's election timeouts, request numbers, seeds of entries
+    """Applies all patches and redirects logging to `world`, for the duration of the block."""
+    random.seed(world.seed)  # for the library's election timeouts, request numbers and the entries' seeds
     chosen = _seams(world)
     saved = [(place, name, place.__dict__[name]) for place, name, _ in chosen]
     for place, name, value in chosen:

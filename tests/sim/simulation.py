@@ -1,4 +1,4 @@
-"""One seed from the beginning to the verdict: faults for a while, then peace, and then everything must add up."""
+"""Runs one seed: injects faults, lets the cluster recover, and then checks the history and the final state."""
 
 from __future__ import annotations
 
@@ -17,12 +17,13 @@ from tests.sim.watch import Broken
 from tests.sim.world import World
 
 SETTLE_S = 30.0
-CHECK_STEPS_MAX = 50_000  # of one group of keys
+CHECK_STEPS_MAX = 50_000  # per group of keys
 
 
 @dataclass(frozen=True)
 class Result:
-    """`failure` is empty if all is well; `trace` tells runs apart; `counts` says how often what has happened."""
+    """The result of one seed. `failure` is empty on success, `trace` is a hash of all events, and `counts` tallies
+    them."""
 
     seed: int
     failure: str
@@ -40,7 +41,7 @@ class Result:
 
 
 def run(seed: int, bias: dict[str, Any] | None = None, *, events: int = 150, nodes: str = "") -> Result:
-    """Runs one seed; never raises for what it finds. `events` and `nodes` say how much of the story to tell."""
+    """Runs one seed and reports any violation in the result. `events` and `nodes` limit its event log."""
     scenario = choose(seed, bias)
     world = World(seed, scenario, disk.directory())
     failure = ""
@@ -51,7 +52,7 @@ def run(seed: int, bias: dict[str, Any] | None = None, *, events: int = 150, nod
             failure = str(broken) or "broken"
             if broken.__cause__ is not None:
                 failure += "\n" + "".join(traceback.format_exception(broken.__cause__))
-        except Exception as error:  # noqa: BLE001 - whatever it is, it is what the seed has found
+        except Exception as error:  # noqa: BLE001 - any exception is a finding
             failure = f"{type(error).__name__}: {error}\n" + "".join(traceback.format_exception(error))
         finally:
             world.close()
@@ -73,7 +74,7 @@ def _run(world: World) -> None:
     for _ in range(scenario.steps):
         disturb(world, rng)
         world.run(rng.choice((0.01, 0.1, 1, 1)) * rng.random() * scenario.step_s)
-    _make_peace(world)
+    _end_faults(world)
     last_reads = _read_all(world)
     _check_settled(world)
     if world.story.counts["command_failed"]:
@@ -83,18 +84,18 @@ def _run(world: World) -> None:
         raise Broken(broken)
     for broken in items.broken(operations, last_reads):
         raise Broken(broken)
-    verdict = check(items.without(operations, world.given_back), steps_max=CHECK_STEPS_MAX)
+    verdict = check(items.without(operations, world.abandoned_pops), steps_max=CHECK_STEPS_MAX)
     world.story.counts["undecided"] += len(verdict.undecided)
     if verdict.violations:
         raise Broken("\n\n".join(map(str, verdict.violations[:3])))
 
 
-def _make_peace(world: World) -> None:
-    """All faults end: every node runs, every link works; what clients have asked for must come to an end."""
+def _end_faults(world: World) -> None:
+    """Ends all faults, restarts every node, heals every link, and waits for all client requests to complete."""
     network = world.network
     for node in world.nodes.values():
         mistakes.correct(node)
-    world.peace = True
+    world.faults_ended = True
     world.elected = lambda _node: None
     network.drop = network.duplicate = network.reorder = network.again = 0.0
     network.latency_s = Scenario.latency_s
@@ -102,26 +103,26 @@ def _make_peace(world: World) -> None:
         node.sync_s = Scenario.sync_s
         node.disk.dies_in = 0
         node.disk.fails.clear()
-        node.go_on()
+        node.resume()
         if not node.up:
             node.start()
     network.heal()
     world.run(1.0)
     for replica in world.bad_disk.replicas.values():
-        world.act(world.bad_disk, replica.look_for_damage)
+        world.act(world.bad_disk, replica.scan_for_corruption)
     for client in world.clients:
         client.stopped = True
     _serve_all(world)
 
 
 def _serve_all(world: World) -> None:
-    """Every client gets its answer; who waits for a list, something from it."""
+    """Waits until every client has its reply, pushing items to the lists on which clients are blocked."""
     end, feeder = world.now + SETTLE_S, Client(world, len(world.clients))
     feeder.stopped = True
     world.clients.append(feeder)
     while waiting := [operation for client in world.clients for operation in client.waiting]:
         if world.now >= end:
-            raise Broken("these have no answer:\n" + "\n".join(map(str, waiting)))
+            raise Broken("these commands got no reply:\n" + "\n".join(map(str, waiting)))
         awaited = sorted({key for op in waiting if op.args[0] in model.BLOCKING for key in model.keys_of(op.args)})
         if awaited and not feeder.waiting and (feeder.node is not None or feeder.connect()):
             feeder.send([[b"RPUSH", key, b"fed%d.%d" % (world.steps, at)] for at, key in enumerate(awaited)])
@@ -129,7 +130,7 @@ def _serve_all(world: World) -> None:
 
 
 def _read_all(world: World) -> list[Operation]:
-    """What is there in the end is part of the history. Returns the reads."""
+    """Reads every key, which adds the final state to the history, and returns those reads."""
     keys = sorted({key for operation in world.history.operations for key in model.keys_of(operation.args)})
     reader = Client(world, len(world.clients))
     reader.stopped = True
@@ -145,7 +146,7 @@ def _read_all(world: World) -> list[Operation]:
         found += [operation for _, operation in told if operation.outcome == "applied"]
         keys = [key for key, operation in told if operation.outcome != "applied"]
     if keys:
-        raise Broken(f"long after all faults these cannot be read: {keys}")
+        raise Broken(f"these keys are unreadable long after the last fault: {keys}")
     return found
 
 
@@ -153,17 +154,17 @@ def _check_settled(world: World) -> None:
     def together() -> bool:
         return all(
             len({replica.group.applied for replica in world.replicas_of(shard.id)}) == 1
-            and all(replica.is_whole for replica in world.replicas_of(shard.id))
+            and all(replica.is_healthy for replica in world.replicas_of(shard.id))
             and len(world.replicas_of(shard.id)) == len(shard.replicas)
             and sum(replica.group.leader for replica in world.replicas_of(shard.id)) == 1
             for shard in world.topology.shards
         )
 
-    world.run_until(together, SETTLE_S, "all replicas have applied the same")
+    world.run_until(together, SETTLE_S, "all replicas have the same applied index")
     world.run(1.0)
     world.run_until(
         lambda: together() and not any(node.leftovers() for node in world.nodes.values()),
         SETTLE_S,
-        f"nothing is left open: {[node.leftovers() for node in world.nodes.values()]}",
+        f"nothing is left in flight: {[node.leftovers() for node in world.nodes.values()]}",
     )
     world.watch.settled()

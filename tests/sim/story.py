@@ -1,6 +1,6 @@
-"""What happened, for people: the last events of a simulation with their time and node, and a hash of all of them.
+"""The event log of a simulation: the most recent events with their time and node, and a hash of all events.
 
-Two runs with the same hash have done the same things in the same order, byte for byte.
+Two runs with the same hash did the same things in the same order, byte for byte.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _KINDS = {
 
 
 class Story:
-    """Events are kept as they are and put into words only when somebody asks."""
+    """Records events, and formats them only on demand."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self.trace = 0
@@ -34,7 +34,7 @@ class Story:
         self._last: deque[tuple[float, str, str, Any]] = deque(maxlen=EVENTS_KEPT)
 
     def tell(self, node: str, what: str, detail: Any = "") -> None:
-        """Something a reader should know."""
+        """Records an event other than a message."""
         self.counts[what] += 1
         self._add(node, what, detail)
         self.trace = crc32(f"{self._now():.9f} {node} {what} {detail}".encode(), self.trace)
@@ -48,13 +48,13 @@ class Story:
         self._last.append((self._now(), node, what, detail))
 
     def last(self, count: int = 150, nodes: str = "") -> str:
-        """The last events, one a line; of these nodes only, if any are named."""
+        """Formats the last `count` events, one per line. If `nodes` is given, only the events of those nodes."""
         chosen = [event for event in self._last if not nodes or event[1] in nodes or not event[1]]
         return "\n".join(f"{at:10.4f}  {node:3} {what} {_words(detail)}" for at, node, what, detail in chosen[-count:])
 
 
 def _words(detail: Any) -> str:
-    """A message as its kind and what of it fits on a line."""
+    """Formats a message as its kind and an abbreviation of its fields."""
     if not isinstance(detail, list | tuple) or not detail or not isinstance(detail[0], int):
         return str(detail)
     kind, shard, *fields = detail

@@ -1,6 +1,6 @@
-"""The simulation as part of the tests: new seeds, old seeds, exact replay, and whether it finds what was planted.
+"""Runs the simulation: random seeds, regression seeds, exact replay, and the detection of planted bugs.
 
-Each runs `python -m tests.sim` in a process of its own, which fixes the order of sets for exact replay.
+Each test runs `python -m tests.sim` in its own process, which fixes the order of sets for exact replay.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def last_line(result: subprocess.CompletedProcess[str]) -> str:
 
 
 @pytest.mark.timeout(600)
-def test_new_seeds_break_no_promise() -> None:
+def test_random_seeds_violate_no_invariant() -> None:
     first = random.randrange(10**12)
     result = simulate("seeds", str(first), str(first + RANDOM_SEEDS))
     assert result.returncode == 0, result.stdout + result.stderr
@@ -38,20 +38,20 @@ def test_new_seeds_break_no_promise() -> None:
 
 
 @pytest.mark.timeout(600)
-def test_seeds_that_once_found_something_find_nothing_any_more() -> None:
+def test_regression_seeds_pass() -> None:
     result = simulate("regressions")
     assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.timeout(600)
-def test_a_seed_does_the_same_in_every_process() -> None:
+def test_a_seed_replays_identically_in_another_process() -> None:
     traces = {last_line(simulate("replay", "57")) for _ in range(2)}
     assert len(traces) == 1
     assert traces.pop().endswith("the same twice")
 
 
 @pytest.mark.timeout(600)
-def test_a_failing_seed_tells_its_story() -> None:
+def test_a_failing_seed_prints_its_event_log() -> None:
     result = simulate("planted", "own_clock")
     assert result.returncode == 0, result.stdout + result.stderr
     for word in ("Scenario(nodes=3", "APPEND shard 0", "the replicas differ", "fault"):
@@ -65,8 +65,8 @@ def test_every_planted_mistake_is_found() -> None:
     assert "NOT FOUND" not in result.stdout
 
 
-def test_a_long_entry_is_dropped_without_waiting_for_a_time_that_only_comes_later() -> None:
-    """What is under way ends first, as it does on a node, where a thread goes on with it."""
+def test_dropping_a_large_entry_completes_its_job_without_waiting_for_simulated_time() -> None:
+    """The job in flight finishes first, as it does on a real node, where a thread runs it."""
     events: list[Callable[[], None]] = []
     world: Any = SimpleNamespace(work_s=random.random, later=lambda _seconds, event: events.append(event))
     order: list[str] = []

@@ -1,4 +1,4 @@
-"""What simulated clients ask for: commands of every kind on few keys, with values that tell who wrote them."""
+"""The clients' workload: commands of every kind on a few keys, with unique values that identify each write."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from collections.abc import Callable
 from tests.sim.model import BLOCKING, NEXT
 from tests.sim.scenario import Scenario
 
-LONG_BYTES = 1100  # beyond what is written whole when a part changes
-_NAMES = tuple(b"%c" % letter for letter in b"abcdefghijklmnop")  # of fields and members
+LONG_BYTES = 1100  # above this size a partial update is stored as a delta
+_NAMES = tuple(b"%c" % letter for letter in b"abcdefghijklmnop")  # hash fields and sorted set members
 Value = Callable[[], bytes]
 Generator = Callable[[int, Value, random.Random], list[bytes]]
 
@@ -126,7 +126,7 @@ def _bits(number: int, value: Value, rng: random.Random) -> list[bytes]:
 
 
 def _long(number: int, value: Value, rng: random.Random) -> list[bytes]:
-    """A string of which parts are written, and that may expire: for each a record beside those before it."""
+    """Returns a command on a large string that may expire. Each partial update adds a delta record."""
     key, at, time = b"l%d" % number, rng.choice((0, 700, LONG_BYTES)), b"%d" % rng.choice((300, 5000))
     match rng.randrange(20):
         case 0 | 1 | 2:
@@ -154,7 +154,7 @@ def _long(number: int, value: Value, rng: random.Random) -> list[bytes]:
 
 
 def _list(number: int, value: Value, rng: random.Random) -> list[bytes]:
-    """Two lists between which items move. More want one than bring one: most wait for a moment, some for ever."""
+    """Returns a command on a pair of lists. Pops outnumber pushes; most blocking pops time out soon, some never."""
     first, second = rng.sample((b"{q%d}1" % number, b"{q%d}2" % number), 2)
     ends = rng.choices((b"LEFT", b"RIGHT"), k=2)
     wait_s = rng.choice((b"0.05", b"0.3", b"0.3", b"1", b"3", b"0"))
@@ -211,7 +211,7 @@ def _sorted_set(number: int, value: Value, rng: random.Random) -> list[bytes]:
 
 
 def _transaction(number: int, value: Value, rng: random.Random) -> list[bytes]:
-    """Several commands on keys that are together; half of them watch one."""
+    """Returns a transaction on keys of one slot, half of which watch a key, or sometimes a single command."""
     generate, keys = rng.choice((
         (_string, [b"s%d" % number]), (_counter, [b"c%d" % number]), (_group, [b"{g%d}1" % number, b"{g%d}2" % number]),
     ))  # fmt: skip
@@ -224,7 +224,7 @@ def _transaction(number: int, value: Value, rng: random.Random) -> list[bytes]:
 
 
 def _script(number: int, value: Value, rng: random.Random) -> list[bytes]:
-    """The same commands by a script."""
+    """Returns the commands of `_transaction` as a script."""
     args = _transaction(number, value, rng)
     return [b"SCRIPT", b"", *args[2:]] if args[0] == b"TRANSACTION" else args
 
@@ -251,7 +251,7 @@ _GENERATORS: dict[str, Generator] = {
 
 
 class Workload:
-    """The commands of one world's clients."""
+    """Generates the commands of one world's clients."""
 
     def __init__(self, scenario: Scenario) -> None:
         self._scenario = scenario

@@ -1,7 +1,8 @@
-"""The simulated world: one clock, one heap of events, one seed, and the nodes, links and clients in it.
+"""The simulated world: one clock, one event queue and one seed, with its nodes, links and clients.
 
-Time passes only from event to event. What is due at the same time happens in the order in which it was asked for. Every
-event belongs to a node's process (or to the world): it is dropped if that has ended and waits while it stands still.
+Time advances only from event to event. Events due at the same time run in the order in which they were scheduled. An
+event belongs either to the world or to a node's process; it is dropped if that process has ended, and waits while it is
+paused.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ def _topology(names: str, shards: int, replicas: int) -> Topology:
 
 
 class World:
-    """Made for one seed and one scenario; used within `seams.installed`."""
+    """The state of one run of one scenario. It must be used within `seams.installed`."""
 
     def __init__(self, seed: int, scenario: Scenario, root: Path) -> None:
         self.seed = seed
@@ -60,20 +61,22 @@ class World:
         self.timeout_ms = scenario.timeout_ms
         self.return_after_s = scenario.return_after_s
         self.sync_s = scenario.sync_s
-        self.in_step = scenario.in_step
+        self.inline_sync = scenario.inline_sync
         self.names = "abcde"[: scenario.nodes]
         self.topology = _topology(self.names, scenario.shards, scenario.replicas)
         self.story = Story(lambda: self.now)
         self.watch = Watch(self)
         self.history = History()
         self.guards: list[Guard] = []
-        self.given_back: list[Operation] = []  # what they were served goes back, as their clients have left
+        self.abandoned_pops: list[
+            Operation
+        ] = []  # blocking pops whose client left, so that their items are pushed back
         self.network = Network(self)
         self.clients: list[Client] = []
         self.workload = Workload(scenario)
-        self.elected: Callable[[SimNode], None] = lambda _node: None  # told of each new leader
+        self.elected: Callable[[SimNode], None] = lambda _node: None  # called for each new leader
         self.steps = 0
-        self.peace = False  # no more faults; what ends of an earlier one comes back
+        self.faults_ended = False  # faults have ended; a node that dies of an earlier one is restarted
         self._events: list[Event] = []
         self._count = 0
         self._replicas: dict[int, list[SimReplica]] = {}
@@ -97,17 +100,20 @@ class World:
 
     @property
     def wrong_clock(self) -> SimNode:
-        """The node whose wall clock is wrong if only one is: it leads as a rule."""
+        """The node with the wrong wall clock in scenarios that have only one. It is the preferred leader."""
         return self.nodes[self.topology.shards[0].replicas[0]]
 
     @property
     def bad_disk(self) -> SimNode:
-        """The only node whose records are damaged: the others must be able to refill it."""
+        """The only node whose records may be corrupted, so that the others can always repair it."""
         return self.nodes[self.topology.shards[0].replicas[self.seed // 2 % 2]]
 
     def _drift(self, node: SimNode) -> float:
-        """Where its clock is within what is allowed: anywhere, or the likely leader's at one end, the others' at the
-        other."""
+        """Returns the node's clock drift, from -1 to 1.
+
+        It is random for odd seeds. For even seeds the preferred leader is at one extreme and all others at the opposite
+        one.
+        """
         one_end = self.seed // 2 % 2 * 2 - 1
         if self.seed % 2:
             return self.rng.uniform(-1, 1)
@@ -126,16 +132,16 @@ class World:
         heapq.heappush(self._events, (time, self._count, node, node.life if node is not None else 0, action))
 
     def first(self, node: SimNode, action: Action) -> None:
-        """Before everything else that is due now: it has waited."""
+        """Schedules an event that waited during a pause, ahead of everything else that is due now."""
         self._count += 1
         heapq.heappush(self._events, (self.now, self._count - _EARLIER, node, node.life, action))
 
     def later(self, seconds: float, action: Action) -> None:
-        """Belongs to the process that is at work now."""
+        """Schedules an event for the process that is currently running."""
         self.at(self.now + seconds, self.current, action)
 
     def act(self, node: SimNode, action: Action) -> None:
-        """Something happens in a process; it may be its end."""
+        """Runs `action` in the node's process, which may die as a result."""
         before, self.current = self.current, node
         try:
             action()
@@ -153,8 +159,8 @@ class World:
         if node is None:
             action()
         elif life == node.life and node.up:
-            if node.stands:
-                node.kept.append(action)
+            if node.is_paused:
+                node.deferred.append(action)
             else:
                 self.act(node, action)
 
@@ -165,45 +171,45 @@ class World:
         self.now = end
 
     def run_until(self, condition: Callable[[], bool], seconds: float, what: str) -> None:
-        """Raises Broken if it does not come to pass in time."""
+        """Runs until `condition` holds. Raises Broken if it does not within `seconds`."""
         end = self.now + seconds
         while not condition():
             step_end = min(end, self.now + 0.02)
             if self.now >= end:
-                raise Broken(f"in {seconds} s it did not come to pass that {what}")
+                raise Broken(f"timed out after {seconds} s waiting until {what}")
             self.run(step_end - self.now)
 
     def clock(self) -> float:
-        """CLOCK_BOOTTIME of whoever asks."""
+        """Returns CLOCK_BOOTTIME of the process that is currently running."""
         return self.current.clock() if self.current is not None else self.now
 
     def wall_s(self) -> float:
-        """What the wall clock of whoever asks shows."""
+        """Returns the wall clock of the process that is currently running."""
         return self.current.wall_s() if self.current is not None else self.now + UNIX_S
 
     def work_s(self) -> float:
-        """How long a job of the worker takes, in two halves."""
+        """Returns a random delay for a worker job, which is delayed once before it runs and once before it reports."""
         node = self.current
         return self.rng.uniform(*(node.sync_s if node is not None else self.sync_s))
 
-    # -- what nodes tell
+    # -- events reported by nodes
 
     def logged(self, event: str, values: dict[str, object]) -> None:
-        if event == "replica_damaged" and not self.bad_disk.disk.is_bad:
-            raise Broken(f"{self.current.name if self.current else ''}: damage that nobody did: {values}")
+        if event == "replica_damaged" and not self.bad_disk.disk.is_corrupt:
+            raise Broken(f"{self.current.name if self.current else ''}: corruption that was not injected: {values}")
         detail = " ".join(f"{key}={value}" for key, value in sorted(values.items()))
         self.story.tell(self.current.name if self.current else "", event, detail.replace(str(self.root), ""))
 
     def ended(self, node: SimNode) -> None:
-        """A process is gone, and with it the connections of its clients."""
-        if self.peace:
+        """Disconnects the clients of a process that has ended, and restarts it if faults are over."""
+        if self.faults_ended:
             self.at(self.now, None, node.start)
         for client in self.clients:
             if client.node is node:
                 self.at(self.now, None, partial(client.lost, node.life))
 
     def replicas_of(self, shard: int) -> list[SimReplica]:
-        """Those that are there now, standing still or not. A misplaced directory is not a replica."""
+        """Returns the shard's replicas on running or paused nodes. A misplaced directory is not a replica."""
         nodes = [node for node in self.nodes.values() if node.up and node.own_directory is None]
         return [node.replicas[shard] for node in nodes if shard in node.replicas]
 

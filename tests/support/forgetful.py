@@ -20,7 +20,7 @@ class ForgetfulNode(WorldNode):
     """Loses its journal, its data, or both while it is down, or its data while it runs."""
 
     def start(self) -> None:
-        if not hasattr(self, "standing"):
+        if not hasattr(self, "repairs"):
             self.standing = Standing.NEW  # what the journal says, while the node is down
             self.repairs = 0
         if not self.path.exists():

@@ -1,4 +1,4 @@
-"""What nodes say to each other arrives as it was said."""
+"""Peer messages survive encoding and decoding unchanged."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_a_set_arrives_as_a_list_of_its_members(value: set[bytes]) -> None:
     assert sorted(decode(encode(value))) == sorted(value)
 
 
-def test_a_null_array_and_verbatim_text_arrive_as_what_they_are() -> None:
+def test_a_null_array_and_verbatim_text_keep_their_types() -> None:
     assert decode(encode([NULL_ARRAY]))[0] is NULL_ARRAY
     arrived = decode(encode(Verbatim(b"text\r\n", b"mkd")))
     assert isinstance(arrived, Verbatim)
@@ -66,7 +66,7 @@ def test_any_plain_message_arrives_with_lists_for_tuples(value: Any) -> None:
     assert decode(encode(value)) == listed(value)
 
 
-def test_what_does_not_travel_is_refused_where_it_is_sent() -> None:
+def test_an_unsupported_type_is_refused_by_the_sender() -> None:
     with pytest.raises(TypeError, match="object"):
         encode([object()])
 
@@ -78,12 +78,12 @@ def test_what_does_not_travel_is_refused_where_it_is_sent() -> None:
         b"\xc7\x01\x07\x01",
     ],
 )  # fmt: skip
-def test_what_is_no_messagepack_of_ours_is_a_value_error(data: bytes) -> None:
+def test_invalid_input_raises_value_error(data: bytes) -> None:
     with pytest.raises(ValueError):
         decode(data)
 
 
 @given(st.binary(max_size=200))
-def test_no_bytes_raise_anything_but_value_errors(data: bytes) -> None:
+def test_arbitrary_bytes_raise_only_value_errors(data: bytes) -> None:
     with contextlib.suppress(ValueError):
         decode(data)

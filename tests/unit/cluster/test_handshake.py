@@ -1,4 +1,4 @@
-"""The handshake: both ends know the secret, or nothing that the other says is looked at."""
+"""The handshake: nothing that a peer sends is parsed unless both ends know the secret."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_the_proofs_are_hmac_sha256_over_role_and_both_nonces() -> None:
 
 
 @pytest.mark.parametrize("step", [1, 2, 3, 7, 31, 33, 1000])
-def test_bytes_may_come_in_any_pieces_and_what_follows_is_kept(step: int) -> None:
+def test_input_may_be_split_anywhere_and_trailing_bytes_are_kept(step: int) -> None:
     dialer, acceptor = pair()
     to_acceptor, to_dialer = dialer.take_output(), b""
 
@@ -61,7 +61,7 @@ def test_bytes_may_come_in_any_pieces_and_what_follows_is_kept(step: int) -> Non
     assert acceptor.rest == b"and these"
 
 
-def test_an_acceptor_with_another_secret_is_found_out_before_the_dialer_proves_anything() -> None:
+def test_an_acceptor_with_another_secret_is_detected_before_the_dialer_sends_its_proof() -> None:
     dialer, acceptor = pair(b"another secret")
     acceptor.feed(dialer.take_output())
     with pytest.raises(HandshakeError, match="secret"):
@@ -80,7 +80,7 @@ def test_a_dialer_with_another_secret_is_refused() -> None:
     assert not acceptor.done
 
 
-def test_an_acceptors_own_proof_echoed_back_is_no_proof() -> None:
+def test_an_acceptors_own_proof_echoed_back_is_refused() -> None:
     acceptor = Handshake(SECRET, dialer=False)
     acceptor.feed(MAGIC + b"n" * 32)
     answer = acceptor.take_output()
@@ -88,8 +88,8 @@ def test_an_acceptors_own_proof_echoed_back_is_no_proof() -> None:
         acceptor.feed(answer[32:])
 
 
-def test_a_dialers_own_nonce_reflected_by_another_connection_is_no_proof() -> None:
-    """The attacker answers a dialer with what a second dialing (of the same node) gives it."""
+def test_a_dialers_nonce_reflected_through_another_connection_is_refused() -> None:
+    """The attacker responds to a dialer with what it obtains from a second connection to the same node."""
     dialer, second = Handshake(SECRET, dialer=True), Handshake(SECRET, dialer=True)
     mine = dialer.take_output()[4:]
     theirs = second.take_output()[4:]
@@ -100,7 +100,7 @@ def test_a_dialers_own_nonce_reflected_by_another_connection_is_no_proof() -> No
             Handshake(SECRET, dialer=True, nonce=mine).feed(nonce + nonce)
 
 
-def test_a_recorded_exchange_is_worth_nothing_again() -> None:
+def test_a_replayed_handshake_is_refused() -> None:
     dialer, acceptor = pair()
     hello = dialer.take_output()
     acceptor.feed(hello)
@@ -116,7 +116,7 @@ def test_a_recorded_exchange_is_worth_nothing_again() -> None:
 
 
 @pytest.mark.parametrize("garbage", [b"GET / HTTP/1.1\r\n", b"\0", b"RKV2" + bytes(32), b"*1\r\n$4\r\nPING\r\n"])
-def test_what_is_not_our_protocol_is_refused_at_its_first_wrong_byte_without_an_answer(garbage: bytes) -> None:
+def test_another_protocol_is_refused_at_its_first_wrong_byte_without_a_response(garbage: bytes) -> None:
     acceptor = Handshake(SECRET, dialer=False)
     wrong = next(n for n in range(4) if garbage[n : n + 1] != MAGIC[n : n + 1])
     acceptor.feed(garbage[:wrong])

@@ -1,4 +1,4 @@
-"""Links between nodes over real loopback sockets: what arrives, and what ends a link."""
+"""Peer links over real loopback sockets: delivery, and the conditions that close a link."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from structlog.testing import capture_logs
 from respkv.cluster import frames
 from respkv.cluster import link as link_module
 from respkv.cluster.codec import decode, encode
-from respkv.cluster.frames import FRAGMENT_BYTES, LONG_BYTES, FrameReader, Parts
+from respkv.cluster.frames import FRAGMENT_BYTES, LARGE_BYTES, FrameReader, Parts
 from respkv.cluster.handshake import Handshake
 from respkv.cluster.messages import HELLO, PING
 from respkv.cluster.peers import LEAVE_S, Peers
@@ -72,7 +72,7 @@ class End:
 
 async def until(condition: Callable[[], bool], seconds: float = 60.0) -> None:
     async with asyncio.timeout(seconds):
-        while not condition():  # noqa: ASYNC110 - several things, none of which has an event
+        while not condition():  # noqa: ASYNC110 - the conditions have no event to wait on
             await asyncio.sleep(0.005)
 
 
@@ -81,7 +81,7 @@ def running(scenario: Callable[[], Awaitable[None]]) -> None:
         async with asyncio.timeout(120):
             await scenario()
 
-    uvloop.run(bounded())  # the loop that nodes have
+    uvloop.run(bounded())  # the event loop that real nodes use
 
 
 @contextlib.asynccontextmanager
@@ -106,7 +106,7 @@ def in_a_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., N
 
 
 class Stranger:
-    """A raw socket that behaves as it is told to."""
+    """A raw socket that the test controls byte by byte."""
 
     def __init__(self) -> None:
         self.reader: asyncio.StreamReader
@@ -126,7 +126,7 @@ class Stranger:
         return self
 
     async def ended(self) -> bool:
-        """Whether the other side closes the connection."""
+        """Returns whether the other end closes the connection."""
         with contextlib.suppress(ConnectionError):
             async with asyncio.timeout(8):
                 while await self.reader.read(65536):
@@ -143,7 +143,7 @@ def frame(messages: Any) -> bytes:
 
 
 @in_a_loop
-async def test_nodes_find_each_other_and_messages_arrive_in_order_as_one_frame_a_turn() -> None:
+async def test_nodes_connect_and_messages_arrive_in_order_in_one_frame_per_iteration() -> None:
     cluster = topology(free_ports(3))
     ends = [End(cluster, node.id) for node in cluster.nodes]
     async with started(*ends):
@@ -162,7 +162,7 @@ async def test_nodes_find_each_other_and_messages_arrive_in_order_as_one_frame_a
 
 
 @in_a_loop
-async def test_a_message_without_a_link_is_dropped_and_says_so() -> None:
+async def test_send_without_a_link_drops_the_message_and_returns_false() -> None:
     end = End(topology(free_ports(2)), "n2")
     async with started(end):
         assert not end.say("n1", (20, 0))
@@ -190,9 +190,9 @@ async def test_frames_arrive_however_the_bytes_are_split() -> None:
         stranger.close()
 
 
-@pytest.mark.parametrize("size", [LONG_BYTES - 100, LONG_BYTES, LONG_BYTES + 1, 3 * LONG_BYTES + FRAGMENT_BYTES])
+@pytest.mark.parametrize("size", [LARGE_BYTES - 100, LARGE_BYTES, LARGE_BYTES + 1, 3 * LARGE_BYTES + FRAGMENT_BYTES])
 @in_a_loop
-async def test_a_long_message_arrives_whole_among_short_ones(size: int) -> None:
+async def test_a_large_message_arrives_intact_among_small_ones(size: int) -> None:
     cluster = topology(free_ports(2))
     one, two = End(cluster, "n1"), End(cluster, "n2")
     async with started(one, two):
@@ -202,8 +202,8 @@ async def test_a_long_message_arrives_whole_among_short_ones(size: int) -> None:
         one.say("n2", (1, 0, b"urgent"))
         one.say("n2", (20, 0, b"last"))
         await until(lambda: len(two.got) == 5, 20)
-        in_turn = [message[2] for _, message in two.got if message[0] == 20]
-        assert in_turn == [b"before", content[:size], b"behind", b"last"]
+        ordered = [message[2] for _, message in two.got if message[0] == 20]
+        assert ordered == [b"before", content[:size], b"behind", b"last"]
 
 
 @pytest.mark.parametrize(
@@ -250,7 +250,7 @@ async def test_a_link_that_does_not_begin_with_a_short_hello_is_broken(first: by
 
 @pytest.mark.parametrize("what", ["name", "itself", "cluster", "fingerprint", "agreement"])
 @in_a_loop
-async def test_a_node_that_is_not_of_this_cluster_as_we_know_it_is_refused(what: str) -> None:
+async def test_a_node_with_another_cluster_or_topology_is_refused(what: str) -> None:
     end = End(topology(free_ports(2)), "n2")
     _, _, cluster, fingerprint, agreement = end.peers.hello
     hello = [HELLO, "n1", cluster, fingerprint, agreement]
@@ -265,7 +265,7 @@ async def test_a_node_that_is_not_of_this_cluster_as_we_know_it_is_refused(what:
 
 
 @in_a_loop
-async def test_nodes_with_different_secrets_stay_apart() -> None:
+async def test_nodes_with_different_secrets_do_not_connect() -> None:
     cluster = topology(free_ports(2))
     one, two = End(cluster, "n1"), End(cluster, "n2", secret=b"other")
     async with started(one, two):
@@ -274,7 +274,7 @@ async def test_nodes_with_different_secrets_stay_apart() -> None:
 
 
 @in_a_loop
-async def test_nodes_of_different_versions_say_so_once_and_not_with_each_attempt() -> None:
+async def test_a_version_mismatch_is_logged_once_and_not_on_every_attempt() -> None:
     both = topology(free_ports(2))
     a, b = End(both, "n1", agreement="log format 1"), End(both, "n2", agreement="log format 2")
     with capture_logs() as logs:
@@ -287,7 +287,7 @@ async def test_nodes_of_different_versions_say_so_once_and_not_with_each_attempt
 
 
 @in_a_loop
-async def test_garbage_on_the_port_is_answered_with_silence_and_hurts_nobody() -> None:
+async def test_garbage_on_the_port_gets_no_response_and_does_no_harm() -> None:
     cluster = topology(free_ports(2))
     one, two = End(cluster, "n1"), End(cluster, "n2")
     async with started(one, two):
@@ -303,7 +303,7 @@ async def test_garbage_on_the_port_is_answered_with_silence_and_hurts_nobody() -
 
 
 @in_a_loop
-async def test_a_broken_link_is_told_once_and_made_again() -> None:
+async def test_a_broken_link_is_reported_once_and_reconnected() -> None:
     cluster = topology(free_ports(2))
     one, two = End(cluster, "n1"), End(cluster, "n2")
     async with started(one, two):
@@ -319,16 +319,16 @@ async def test_a_broken_link_is_told_once_and_made_again() -> None:
 
 
 @in_a_loop
-async def test_what_went_over_links_is_counted_and_outlives_them() -> None:
+async def test_traffic_counters_outlive_their_links() -> None:
     cluster = topology(free_ports(2))
     one, two = End(cluster, "n1"), End(cluster, "n2")
     async with started(one, two):
         await until(lambda: len(one.peers.links) == len(two.peers.links) == 1)
-        assert one.say("n2", (20, 0, b"a"), (20, 0, b"b"), (20, 0, b"c" * LONG_BYTES))
+        assert one.say("n2", (20, 0, b"a"), (20, 0, b"b"), (20, 0, b"c" * LARGE_BYTES))
         await until(lambda: len(two.got) == 3)
         counts = one.peers.counts
         assert (counts.sent, two.peers.counts.received) == (5, 5)  # a HELLO, a PING and these
-        assert counts.sent_bytes == two.peers.counts.received_bytes > LONG_BYTES
+        assert counts.sent_bytes == two.peers.counts.received_bytes > LARGE_BYTES
         await until(lambda: one.say("n2") and two.peers.counts.received_pings > 0)
         assert counts.sent_pings >= two.peers.counts.received_pings
         before = counts.sent_bytes
@@ -338,7 +338,7 @@ async def test_what_went_over_links_is_counted_and_outlives_them() -> None:
 
 
 @in_a_loop
-async def test_who_leaves_hears_and_answers_what_was_sent_before_and_is_sent_nothing_more() -> None:
+async def test_a_leaving_node_answers_earlier_messages_and_is_sent_nothing_more() -> None:
     cluster = topology(free_ports(3))
     one, two, three = ends = [End(cluster, f"n{number}") for number in (1, 2, 3)]
     async with started(*ends):
@@ -361,7 +361,7 @@ async def test_who_leaves_hears_and_answers_what_was_sent_before_and_is_sent_not
 
 
 @in_a_loop
-async def test_what_was_sent_before_is_heard_even_if_it_is_long() -> None:
+async def test_a_leaving_node_receives_a_large_message_sent_earlier() -> None:
     cluster = topology(free_ports(2))
     one, two = End(cluster, "n1"), End(cluster, "n2")
     async with started(one, two):
@@ -373,7 +373,7 @@ async def test_what_was_sent_before_is_heard_even_if_it_is_long() -> None:
 
 
 @in_a_loop
-async def test_who_leaves_does_not_wait_long_for_one_that_says_nothing() -> None:
+async def test_a_leaving_node_does_not_wait_long_for_a_silent_peer() -> None:
     end = End(topology(free_ports(2)), "n2")
     async with started(end):
         stranger = await (await Stranger().dial(end.port)).hello(end, "n1")
@@ -382,7 +382,7 @@ async def test_who_leaves_does_not_wait_long_for_one_that_says_nothing() -> None
         assert LEAVE_S <= asyncio.get_running_loop().time() - before < 10 * LEAVE_S
         stranger.close()
         await until(lambda: not end.peers.links)
-        await end.peers.leave()  # from nobody
+        await end.peers.leave()  # with no peers
 
 
 @in_a_loop
@@ -404,7 +404,7 @@ def two_names(end: End, other: str, broken: int) -> list[str]:
 
 
 @in_a_loop
-async def test_a_second_link_of_a_node_replaces_the_first_and_is_told_as_broken_and_made() -> None:
+async def test_a_second_link_replaces_the_first_and_is_reported_as_a_reconnect() -> None:
     end = End(topology(free_ports(2)), "n2")
     async with started(end):
         old = await (await Stranger().dial(end.port)).hello(end, "n1")
@@ -426,7 +426,7 @@ async def test_a_second_link_of_a_node_replaces_the_first_and_is_told_as_broken_
 
 
 @in_a_loop
-async def test_a_message_that_is_said_while_the_link_waits_for_its_turn_is_in_the_same_frame() -> None:
+async def test_messages_queued_before_a_flush_share_one_frame() -> None:
     end = End(topology(free_ports(2)), "n2")
     async with started(end):
         stranger = await (await Stranger().dial(end.port)).hello(end, "n1")
@@ -439,12 +439,12 @@ async def test_a_message_that_is_said_while_the_link_waits_for_its_turn_is_in_th
         header = await stranger.reader.readexactly(8)
         payload = await stranger.reader.readexactly(int.from_bytes(header[:4], "little"))
         assert crc32(payload) == int.from_bytes(header[4:], "little")
-        assert decode(payload)[1:] == [[20, 0, 1], [20, 0, 2]]  # behind the first PING
+        assert decode(payload)[1:] == [[20, 0, 1], [20, 0, 2]]  # after the first PING
         stranger.close()
 
 
 @in_a_loop
-async def test_the_only_node_of_a_cluster_listens_to_nobody() -> None:
+async def test_a_single_node_opens_no_peer_listener() -> None:
     end = End(topology(free_ports(1)), "n1")
     async with started(end):
         with pytest.raises(OSError, match=r".*"):
@@ -452,7 +452,7 @@ async def test_the_only_node_of_a_cluster_listens_to_nobody() -> None:
 
 
 @in_a_loop
-async def test_parts_arrive_as_their_bytes_cut_at_least_where_they_were_cut() -> None:
+async def test_parts_keep_their_bytes_and_boundaries() -> None:
     cluster = topology(free_ports(2))
     one, two = End(cluster, "n1"), End(cluster, "n2")
     async with started(one, two):
@@ -469,7 +469,7 @@ async def test_parts_arrive_as_their_bytes_cut_at_least_where_they_were_cut() ->
 
 
 @in_a_loop
-async def test_a_long_message_holds_back_its_own_shard_alone() -> None:
+async def test_a_large_message_delays_only_its_own_shard() -> None:
     cluster = topology(free_ports(2))
     one, two = End(cluster, "n1"), End(cluster, "n2")
     async with started(one, two):
@@ -482,7 +482,7 @@ async def test_a_long_message_holds_back_its_own_shard_alone() -> None:
 
 
 @in_a_loop
-async def test_a_peer_that_takes_nothing_is_given_up_and_what_waits_for_it_is_bounded() -> None:
+async def test_a_peer_that_does_not_read_is_disconnected_and_its_buffer_is_bounded() -> None:
     cluster = topology(free_ports(2))
     two = End(cluster, "n2")
     async with started(two):
@@ -493,7 +493,7 @@ async def test_a_peer_that_takes_nothing_is_given_up_and_what_waits_for_it_is_bo
         now = two.peers.loop.time()
         link.check(now)
         assert "n1" in two.peers.links
-        link.heard_at = now + link_module.DEAD_AFTER_S + 1  # it says something, but reads nothing
+        link.heard_at = now + link_module.DEAD_AFTER_S + 1  # the peer sends but does not read
         link.check(now + link_module.DEAD_AFTER_S + 1)
         await until(lambda: "n1" not in two.peers.links)
 
@@ -516,7 +516,7 @@ async def test_more_than_the_send_buffer_holds_breaks_the_link() -> None:
 
 
 @in_a_loop
-async def test_a_peer_that_floods_gets_its_share_of_each_turn_and_no_more() -> None:
+async def test_a_flooding_peer_is_limited_to_its_budget_per_iteration() -> None:
     cluster = topology(free_ports(3))
     end = End(cluster, "n3")
     async with started(end):
@@ -562,7 +562,7 @@ def read(data: bytes, *, trusted: bool = True) -> list[Any]:
     ],
     ids=["length", "last", "raw", "a raw fragment alone"],
 )
-def test_what_no_sender_makes_is_refused_before_it_is_kept(bad: bytes, reason: str | None) -> None:
+def test_an_invalid_frame_header_is_refused_before_buffering(bad: bytes, reason: str | None) -> None:
     good = frame([[20, 0, 1]])
     if reason is None:
         assert read(good + bad) == [[[20, 0, 1]]]
@@ -580,12 +580,12 @@ def test_fragments_that_never_end_are_bounded(monkeypatch: pytest.MonkeyPatch) -
 
 
 @in_a_loop
-async def test_a_turn_with_more_than_a_frame_may_hold_arrives_all_the_same() -> None:
+async def test_an_iteration_with_more_output_than_one_frame_holds_is_delivered() -> None:
     cluster = topology(free_ports(2))
     one, two = End(cluster, "n1"), End(cluster, "n2")
     async with started(one, two):
         await until(lambda: len(one.peers.links) == len(two.peers.links) == 1)
-        content = os.urandom(LONG_BYTES - 1)
+        content = os.urandom(LARGE_BYTES - 1)
         one.say("n2", *[(20, shard, content) for shard in range(10)], (20, 0, b"last"))
         await until(lambda: len(two.got) == 11, 20)
         assert sorted(message[1] for _, message in two.got) == [0, 0, *range(1, 10)]

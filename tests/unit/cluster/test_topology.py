@@ -1,4 +1,4 @@
-"""The cluster map: who holds what is fixed by the nodes and counts alone, and spread evenly."""
+"""The topology: replica placement depends only on the nodes and the counts, and is balanced."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def nodes(count: int, hosts: int | None = None) -> list[Node]:
     return [Node(f"n{i + 1}", f"10.0.0.{i % (hosts or count)}", 7001 + i, 8001 + i, 17001 + i) for i in range(count)]
 
 
-def test_preferred_leaders_go_round_the_nodes_in_natural_order() -> None:
+def test_preferred_leaders_rotate_through_the_nodes_in_natural_order() -> None:
     topology = Topology.build(nodes(12), 24, 3)
     assert [shard.replicas[0] for shard in topology.shards] == [f"n{i + 1}" for i in range(12)] * 2
 
@@ -53,7 +53,7 @@ def test_one_more_shard_leaves_the_others_where_they_are() -> None:
         assert new.shards[:shards] == old.shards
 
 
-def test_the_slot_table_and_the_ranges_say_the_same() -> None:
+def test_the_slot_table_and_the_ranges_agree() -> None:
     topology = Topology.build(nodes(3), 8, 2)
     owned = {
         slot: shard for shard in range(8) for first, last in topology.ranges(shard) for slot in range(first, last + 1)

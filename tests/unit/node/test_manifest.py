@@ -27,7 +27,7 @@ def topology(nodes: int = 3, replicas: int = 3, *, first: int = 1, port: int = 1
 
 
 def used(directory: Path, cluster: Topology, node: str, *, stored: bool, standing: Standing = Standing.VOTER) -> Path:
-    """The directory of `node`, with an entry if it is a voter. Without `stored`, as a released version left it."""
+    """Creates the directory of `node`, with an entry if it is a voter. Without `stored` it has no manifest."""
     found = manifest.inspect(directory, cluster, node)
     journal = Journal.open(directory / "journal", [0], segment_bytes=4096, standing_if_new=standing)
     identity = Identity(directory / "journal")
@@ -92,8 +92,8 @@ def test_a_corrupt_manifest_is_replaced_without_looking_like_an_old_copy(tmp_pat
 
 def claim(**fields: Any) -> Claim:
     usual = Claim(
-        state=State.MEMBER, cluster="", directory="d", life="d", runs={4: "four", 5: "five"}, restored_from="",
-        contents="", applied={}, is_empty=False, is_replacement=False, your_run=None, your_life=None,
+        state=State.MEMBER, cluster="", directory="d", incarnation="d", runs={4: "four", 5: "five"}, restored_from="",
+        contents="", applied={}, is_empty=False, is_replacement=False, your_run=None, your_incarnation=None,
     )  # fmt: skip
     return replace(usual, **fields)
 
@@ -116,7 +116,7 @@ def test_a_directory_is_current_if_it_has_had_the_run_that_a_peer_remembers(run:
 def test_a_replacement_and_a_journal_that_a_released_version_rebuilt_are_accepted() -> None:
     earlier = Run("earlier", 9, "nine")
     assert claims.outdated(claim(is_replacement=True), claim(your_run=earlier)) is None
-    assert claims.outdated(claim(), claim(your_run=earlier, your_life="d")) is None
+    assert claims.outdated(claim(), claim(your_run=earlier, your_incarnation="d")) is None
 
 
 def outline(*entries: tuple[int, bytes], trimmed: int = 1) -> Applied:

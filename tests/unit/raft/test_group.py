@@ -1,6 +1,6 @@
-"""A Raft group on a virtual clock, network and disk: what PySyncObj leaves open must be closed here.
+"""A Raft group on a virtual clock, network and disk, including the cases that PySyncObj alone gets wrong.
 
-The numbers of holes are those of `tests/unit/raft/test_pysyncobj_workarounds.py`.
+"Defect N" refers to the table in `tests/unit/raft/test_pysyncobj_workarounds.py`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from respkv.raft import replication as sending
+from respkv.raft import replication as replicator
 from respkv.raft.group import LogDivergence, Timing
 from respkv.raft.messages import ACK, APPEND, PREVOTE, PREVOTED, VOTE, VOTED, Ack, Append, Vote, Voted
 from tests.support.raft_world import World
@@ -25,11 +25,11 @@ def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[.
     yield from worlds(tmp_path, monkeypatch)
 
 
-# --- the plain way ---
+# --- normal operation ---
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5])
-def test_what_is_proposed_is_applied_in_order_on_every_replica(make: Callable[..., World], size: int) -> None:
+def test_proposals_are_applied_in_order_on_every_replica(make: Callable[..., World], size: int) -> None:
     world = make(size)
     commands = [b"%d" % n for n in range(50)]
     for command in commands:
@@ -47,7 +47,7 @@ def test_the_preferred_replica_leads_first_and_its_first_entry_makes_it_readable
     assert leader.group.term == 1
 
 
-# the chunking hole (1): sizes around multiples of 64 KiB
+# defect 1: sizes around multiples of 64 KiB
 @pytest.mark.parametrize("around", [1 << 16, 2 << 16, 3 << 16, 16 << 16])
 def test_entries_of_all_sizes_around_multiples_of_64_kib_replicate(make: Callable[..., World], around: int) -> None:
     world = make()
@@ -109,7 +109,7 @@ def test_one_durable_copy_of_three_commits_nothing(make: Callable[..., World]) -
     assert leader.group.commit < index
 
 
-def test_a_replica_alone_applies_only_what_is_durable(make: Callable[..., World]) -> None:
+def test_a_single_replica_applies_only_durable_entries(make: Callable[..., World]) -> None:
     world = make(1)
     node = world.leader()
     node.journal.sync_request = lambda descriptors, sequence: None
@@ -122,7 +122,7 @@ def test_a_replica_alone_applies_only_what_is_durable(make: Callable[..., World]
     assert applied(node) == [b"x", b"y"]
 
 
-def test_a_replica_alone_that_has_just_restarted_commits_nothing_that_is_not_durable(
+def test_a_restarted_single_replica_commits_only_durable_entries(
     make: Callable[..., World],
 ) -> None:
     world = make(1)
@@ -137,7 +137,7 @@ def test_a_replica_alone_that_has_just_restarted_commits_nothing_that_is_not_dur
     assert node.group.commit <= node.group.log.durable < node.group.log.last_index
 
 
-def test_an_acknowledgement_leaves_after_its_entries_are_durable_and_says_no_more(make: Callable[..., World]) -> None:
+def test_an_acknowledgement_is_sent_after_the_sync_and_covers_only_durable_entries(make: Callable[..., World]) -> None:
     world = make(3, seed=3)
     world.sync_s = (0.02, 0.2)
     world.leader()
@@ -157,7 +157,7 @@ def test_an_acknowledgement_leaves_after_its_entries_are_durable_and_says_no_mor
     assert all(len(applied(node)) == 200 for node in world.nodes.values())
 
 
-def test_acknowledgements_keep_coming_while_new_entries_come_faster_than_the_disk_syncs(
+def test_acknowledgements_continue_while_entries_arrive_faster_than_the_disk_syncs(
     make: Callable[..., World],
 ) -> None:
     world = make(3)
@@ -171,7 +171,7 @@ def test_acknowledgements_keep_coming_while_new_entries_come_faster_than_the_dis
     assert leader.group.commit > before + 10
 
 
-def test_no_vote_leaves_before_term_and_vote_are_durable(make: Callable[..., World]) -> None:
+def test_no_vote_is_sent_before_term_and_vote_are_durable(make: Callable[..., World]) -> None:
     world = make(5, seed=2)
     world.sync_s = (0.01, 0.1)
     checked = []
@@ -193,7 +193,7 @@ def test_no_vote_leaves_before_term_and_vote_are_durable(make: Callable[..., Wor
     assert checked.count(VOTED) >= 8
 
 
-# hole 13: a vote is remembered
+# defect 13: a vote survives a restart
 @pytest.mark.parametrize("power_cut", [False, True])
 def test_a_restarted_replica_votes_for_no_second_candidate_of_the_term(
     make: Callable[..., World], power_cut: bool
@@ -209,7 +209,7 @@ def test_a_restarted_replica_votes_for_no_second_candidate_of_the_term(
     term = voter.group.term + 5
     voter.group.receive("a", Vote(VOTE, 0, term, last[1], last[2], False))
     if power_cut:
-        voter.disk.pending.clear()  # nothing was flushed yet: nothing may have been said either
+        voter.disk.pending.clear()  # nothing was flushed, so nothing may have been sent
     else:
         world.run(0.1)
     said = [message for source, _, message in world.sent if source == "c" and message[0] == VOTED]
@@ -245,8 +245,8 @@ def test_a_vote_held_back_for_the_disk_is_dropped_when_the_term_has_passed(make:
 # --- acks, commits ---
 
 
-# hole 5
-def test_an_acknowledgement_of_another_term_counts_for_nothing(make: Callable[..., World]) -> None:
+# defect 5
+def test_an_acknowledgement_of_another_term_is_ignored(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
     world.settle(0.2)
@@ -270,7 +270,7 @@ def test_an_acknowledgement_beyond_the_log_is_dropped(make: Callable[..., World]
     assert all(applied(node) == [b"x"] for node in world.nodes.values())
 
 
-def test_a_refusal_of_an_old_term_confirms_nothing(make: Callable[..., World]) -> None:
+def test_a_rejection_of_an_old_term_does_not_confirm_leadership(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
     world.intercept = lambda source, target, message: False
@@ -281,7 +281,7 @@ def test_a_refusal_of_an_old_term_confirms_nothing(make: Callable[..., World]) -
 
 
 def test_entries_of_an_earlier_term_are_not_committed_by_counting_their_copies(make: Callable[..., World]) -> None:
-    """Raft, figure 8: only an entry of the leader's own term commits, and what is before it with it."""
+    """Raft, figure 8: only an entry of the leader's own term commits directly, and it commits its predecessors."""
     world = make(3)
     world.leader()
     world.settle(0.3)
@@ -321,7 +321,7 @@ def test_an_acknowledgement_of_the_first_of_two_messages_does_not_send_the_secon
     assert list(world.appends()) == []
 
 
-def test_a_new_leader_is_told_only_what_was_verified_against_its_own_log(make: Callable[..., World]) -> None:
+def test_a_follower_acknowledges_only_entries_verified_against_the_new_leader(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
     world.write(*[b"%d" % n for n in range(9)])
@@ -336,7 +336,7 @@ def test_a_new_leader_is_told_only_what_was_verified_against_its_own_log(make: C
     assert last_ack(world, follower.name)[3] == early[1] + 1
 
 
-# hole 6
+# defect 6
 def test_a_vote_that_arrives_twice_counts_once(make: Callable[..., World]) -> None:
     world = make(5)
     world.intercept = lambda source, target, message: message[0] in {PREVOTE, PREVOTED, VOTE}
@@ -358,8 +358,8 @@ def test_a_vote_of_an_earlier_term_does_not_count(make: Callable[..., World]) ->
     assert not candidate.group.leader
 
 
-# hole 7
-def test_an_acknowledgement_that_comes_late_or_twice_steps_nothing_back(make: Callable[..., World]) -> None:
+# defect 7
+def test_a_late_or_duplicate_acknowledgement_does_not_rewind_replication(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
     world.settle(0.2)
@@ -401,7 +401,7 @@ def test_overlapping_appends_add_only_what_is_missing(make: Callable[..., World]
     assert list(follower.group.log) == [*known[:-2], *[tuple(entry) for entry in more]]
 
 
-# holes 2 and 11
+# defects 2 and 11
 def test_the_commit_index_never_passes_what_was_verified_against_the_leader(make: Callable[..., World]) -> None:
     world = make(3)
     old = world.leader()
@@ -414,7 +414,7 @@ def test_the_commit_index_never_passes_what_was_verified_against_the_leader(make
     new = world.leader()
     index = world.write(*[b"kept %d" % n for n in range(8)], on=new)
     world.settle(0.3)
-    # A heartbeat that names an early entry and a late commit index: the tail behind it is not the leader's.
+    # The heartbeat names an early entry and a late commit index, and the tail after that entry is not the leader's.
     before = old.group.commit
     old.group.receive(new.name, append(world, new, (before, 1), [], commit=index))
     assert old.group.commit <= before
@@ -426,7 +426,7 @@ def test_the_commit_index_never_passes_what_was_verified_against_the_leader(make
     assert b"never 0" not in applied(new)
 
 
-def test_an_append_behind_the_base_is_taken_from_the_base_on(make: Callable[..., World]) -> None:
+def test_an_append_that_starts_before_the_base_is_accepted_from_the_base_on(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
     world.write(*[b"%d" % n for n in range(20)])
@@ -444,7 +444,7 @@ def test_an_append_behind_the_base_is_taken_from_the_base_on(make: Callable[...,
     assert follower.group.log[-1] == new
 
 
-# hole 8
+# defect 8
 def test_an_exception_in_apply_escapes_the_pump_and_the_entry_is_not_counted_as_applied(
     make: Callable[..., World],
 ) -> None:
@@ -463,13 +463,13 @@ def test_an_exception_in_apply_escapes_the_pump_and_the_entry_is_not_counted_as_
     assert leader.group.applied == before
 
 
-def test_a_leader_tells_of_its_last_commit_whatever_it_told_when_it_led_before(make: Callable[..., World]) -> None:
-    """It may have lost its log since, and have less of it."""
+def test_a_leader_announces_its_commit_index_regardless_of_earlier_terms(make: Callable[..., World]) -> None:
+    """It may have lost its log since it last led, so the index may be lower now."""
     leader = make(3).leader()
-    sending = leader.group.sending
-    sending._told = sending.promised = 1 << 40
+    replicator = leader.group.replicator
+    replicator._announced = replicator.promised = 1 << 40
     leader.group.step_down(leader.group.term + 1)
-    assert (sending._told, sending.promised) == (0, 0)
+    assert (replicator._announced, replicator.promised) == (0, 0)
 
 
 def test_followers_learn_of_the_last_commit_long_before_the_next_heartbeat(make: Callable[..., World]) -> None:
@@ -482,10 +482,10 @@ def test_followers_learn_of_the_last_commit_long_before_the_next_heartbeat(make:
     world.run(0.02)
     assert all(applied(node)[-1] == b"last" for node in world.nodes.values())
     appends = [target for source, target, message in world.sent if message[0] == APPEND]
-    assert len(appends) <= 6  # to each of two: the entry, the word, and a heartbeat that was due, at the most
+    assert len(appends) <= 6  # per follower at most: the entry, the commit index and one due heartbeat
 
 
-def test_followers_learn_of_commits_in_a_row_by_the_next_entry_and_of_the_last_one_soon(
+def test_back_to_back_commits_are_announced_by_the_next_entry_and_the_last_one_soon(
     make: Callable[..., World],
 ) -> None:
     world = make()
@@ -496,7 +496,7 @@ def test_followers_learn_of_commits_in_a_row_by_the_next_entry_and_of_the_last_o
         world.write(b"%d" % number)
         world.run_until(lambda number=number: applied(leader)[-1:] == [b"%d" % number])  # type: ignore[misc]
     appends = [target for source, target, message in world.sent if message[0] == APPEND]
-    assert len(appends) <= 2 * 20 + 2 + 2 * 4  # the entries, the word of the first, and what ticks and heartbeats say
+    assert len(appends) <= 2 * 20 + 2 + 2 * 4  # the entries, the first commit index, and ticks and heartbeats
     world.run(0.03)
     assert all(applied(node)[-1] == b"19" for node in world.nodes.values())
 
@@ -520,7 +520,7 @@ def test_followers_learn_of_a_commit_only_when_the_leader_has_applied_it(
     world.write(*[b"z" * 600 for _ in range(8)])  # more than one pump applies
     world.run_until(lambda: leader.group.applied < leader.group.commit)
     leader.group.confirm()
-    world.settle()  # World.check_lease compares at every event
+    world.settle()  # World.check_lease runs after every event
     assert all(len(applied(node)) == 8 for node in world.nodes.values())
     assert leader.group.leader
     assert max(said) == leader.group.applied
@@ -550,7 +550,7 @@ def test_a_divergent_tail_is_replaced_by_the_leaders_log(make: Callable[..., Wor
     ]
 
 
-def test_a_leader_that_contradicts_an_applied_entry_is_not_believed(make: Callable[..., World]) -> None:
+def test_a_leader_that_contradicts_an_applied_entry_raises_log_divergence(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
     index = world.write(b"x", b"y")
@@ -566,7 +566,7 @@ def test_a_leader_that_contradicts_an_applied_entry_is_not_believed(make: Callab
         follower.group.receive(leader.name, message._replace(term=message.term + 1))
 
 
-def test_what_makes_no_majority_is_not_worth_a_pump(
+def test_an_acknowledgement_that_completes_no_majority_does_not_wake_the_leader(
     make: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = make(3)
@@ -595,17 +595,17 @@ def test_what_makes_no_majority_is_not_worth_a_pump(
     assert leader.group.matched(slow.name) == index, "but it counts"
 
 
-def test_messages_of_strangers_are_dropped(make: Callable[..., World]) -> None:
+def test_messages_from_outside_the_group_are_dropped(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
     leader.group.receive("z", Ack(ACK, 0, 99, 1, True, False, 0.0))
     assert leader.group.leader
 
 
-def test_a_follower_that_refuses_several_messages_at_once_gets_the_entries_that_it_lacks_once_more(
+def test_several_rejections_cause_only_one_retransmission(
     make: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sending, "MESSAGE_BYTES", 1)
+    monkeypatch.setattr(replicator, "MESSAGE_BYTES", 1)
     world = make()
     world.latency = (0.001, 0.001)
     deposed = world.leader()

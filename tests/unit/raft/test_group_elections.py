@@ -1,4 +1,4 @@
-"""Elections of a Raft group, on a virtual clock, network and disk, and leadership that is handed over."""
+"""Elections and leadership transfer in a Raft group, on a virtual clock, network and disk."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[.
 # --- elections ---
 
 
-# hole 14
+# defect 14
 def test_a_replica_that_was_cut_off_does_not_depose_the_leader_when_it_comes_back(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
@@ -51,7 +51,7 @@ def test_a_replica_that_was_cut_off_does_not_depose_the_leader_when_it_comes_bac
         assert all(node.group.term == term for node in world.nodes.values())
 
 
-def test_a_promised_vote_is_worth_nothing_once_the_leader_was_heard_again(make: Callable[..., World]) -> None:
+def test_a_prevote_is_discarded_once_the_leader_is_heard_again(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
     world.settle(0.3)
@@ -116,7 +116,7 @@ def test_no_vote_is_given_for_the_minimum_election_timeout_after_a_start(make: C
     assert node.group.term == term + 1
 
 
-def test_a_leader_gives_no_vote_and_no_promise(make: Callable[..., World]) -> None:
+def test_a_leader_grants_neither_votes_nor_prevotes(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
     world.record = True
@@ -126,7 +126,7 @@ def test_a_leader_gives_no_vote_and_no_promise(make: Callable[..., World]) -> No
     assert [message[3] for _, _, message in world.sent if message[0] == PREVOTED] == [False]
 
 
-def test_a_replica_with_a_shorter_log_is_promised_nothing(make: Callable[..., World]) -> None:
+def test_a_replica_with_a_shorter_log_gets_no_prevote(make: Callable[..., World]) -> None:
     world = make(3)
     world.write(b"x")
     world.settle(0.3)
@@ -141,7 +141,7 @@ def test_a_replica_with_a_shorter_log_is_promised_nothing(make: Callable[..., Wo
         assert [m for _, _, m in world.sent if m[0] == PREVOTED][-1][3] is granted
 
 
-# hole: leaderFallbackTimeout
+# the library's leaderFallbackTimeout
 def test_a_leader_that_no_majority_answers_steps_down_within_about_an_election_timeout(
     make: Callable[..., World],
 ) -> None:
@@ -172,7 +172,7 @@ def test_a_follower_of_a_higher_term_makes_a_stale_leader_step_down_and_a_leader
     assert all(applied(node) == [b"x"] for node in world.nodes.values())
 
 
-def test_an_ack_of_a_higher_term_makes_a_leader_step_down_and_a_refused_prevote_lifts_a_candidate(
+def test_a_higher_term_in_an_ack_or_a_refused_prevote_is_adopted(
     make: Callable[..., World],
 ) -> None:
     world = make(3)
@@ -195,12 +195,12 @@ def test_a_new_leader_is_found_soon_after_the_old_one_dies(make: Callable[..., W
     assert world.now - died_at < 5 * MIN
 
 
-# --- handing over ---
+# --- leadership transfer ---
 
 
-# hole 17
+# defect 17
 @pytest.mark.parametrize("seed", range(4))
-def test_leadership_is_handed_over_while_writes_come(make: Callable[..., World], seed: int) -> None:
+def test_leadership_is_transferred_while_writes_arrive(make: Callable[..., World], seed: int) -> None:
     world = make(3, seed=seed)
     leader = world.leader()
     for n in range(20):
@@ -215,7 +215,7 @@ def test_leadership_is_handed_over_while_writes_come(make: Callable[..., World],
     assert not leader.group.leader
 
 
-def test_the_lease_is_not_used_again_in_the_term_in_which_the_lead_was_offered(make: Callable[..., World]) -> None:
+def test_the_lease_is_not_used_again_in_the_term_of_a_transfer(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
     world.settle(0.3)
@@ -234,7 +234,7 @@ def test_the_lease_is_not_used_again_in_the_term_in_which_the_lead_was_offered(m
     world.run_until(lambda: world.nodes["b"].group.readable, 1.0)
 
 
-def test_a_leader_knows_who_has_handed_leadership_to_it(make: Callable[..., World]) -> None:
+def test_a_leader_knows_which_node_transferred_leadership_to_it(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
     world.settle(0.3)
@@ -248,7 +248,7 @@ def test_a_leader_knows_who_has_handed_leadership_to_it(make: Callable[..., Worl
     assert world.leader().group.elections.giver is None
 
 
-def test_an_offer_of_another_term_or_of_somebody_else_is_not_taken(make: Callable[..., World]) -> None:
+def test_timeout_now_from_another_term_or_a_non_leader_is_ignored(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
     world.settle(0.3)
@@ -261,7 +261,7 @@ def test_an_offer_of_another_term_or_of_somebody_else_is_not_taken(make: Callabl
     assert follower.group.term == term + 1
 
 
-def test_nothing_is_handed_to_a_follower_that_lacks_entries(make: Callable[..., World]) -> None:
+def test_leadership_is_not_transferred_to_a_follower_that_lacks_entries(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
     world.settle(0.3)
@@ -273,7 +273,7 @@ def test_nothing_is_handed_to_a_follower_that_lacks_entries(make: Callable[..., 
     assert not [message for _, _, message in world.sent if message[0] == TIMEOUT_NOW]
 
 
-def test_one_that_is_about_to_stop_takes_no_offer_and_gets_none(make: Callable[..., World]) -> None:
+def test_a_stopping_replica_is_not_offered_leadership_and_does_not_accept_it(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
     world.settle(0.3)
@@ -283,7 +283,7 @@ def test_one_that_is_about_to_stop_takes_no_offer_and_gets_none(make: Callable[.
     leader.group.transfer(stopping.name)
     stopping.group.elections.stand_aside()
     stopping.group.receive(leader.name, TimeoutNow(TIMEOUT_NOW, 0, term))
-    world.run_until(lambda: leader.group.transferring is None, MIN / 2)  # not after an election timeout
+    world.run_until(lambda: leader.group.transferring is None, MIN / 2)  # sooner than an election timeout
     assert stopping.group.term == term
     assert not leader.group.may_lead(stopping.name)
     assert leader.group.may_lead(other.name)
@@ -292,7 +292,7 @@ def test_one_that_is_about_to_stop_takes_no_offer_and_gets_none(make: Callable[.
     assert leader.group.may_lead(stopping.name), "it was started again"
 
 
-def test_one_that_is_about_to_stop_does_not_stand_and_votes_for_others(make: Callable[..., World]) -> None:
+def test_a_stopping_replica_does_not_campaign_but_still_votes(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
     world.settle(0.3)

@@ -1,11 +1,11 @@
-"""Groups of three and five under random faults: no seed may break what Raft promises.
+"""Groups of three and five under random faults: no seed may violate Raft's safety properties.
 
-Messages are lost, doubled and reordered, links break with and without notice, processes crash (losing what was not
-synced), stand still and come back, journals are trimmed, leadership is handed over. `World` checks at every event: one
-leader per term, agreement of what is applied, completeness of leaders' logs, no lease beside another leader, no replica
-ahead of the lease's holder.
+Messages are lost, duplicated and reordered, links break with and without notice, processes crash (losing unsynced data)
+and pause, journals are trimmed, and leadership is transferred. After every event `World` checks that there is one
+leader per term, that replicas apply the same entries, that leaders' logs are complete, that no lease coexists with
+another leader, and that no replica is ahead of the lease holder.
 
-More seeds by hand: `RESPKV_SEEDS=100000 pytest tests/unit/raft/test_group_faults.py`.
+To run more seeds: `RESPKV_SEEDS=100000 pytest tests/unit/raft/test_group_faults.py`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import pytest
 from respkv.raft.group import Clock
 from tests.support.raft_world import Broken, World, WorldNode
 
-SEEDS = int(os.environ.get("RESPKV_SEEDS", "400"))  # read at import: the tests themselves see no RESPKV_ variables
+SEEDS = int(os.environ.get("RESPKV_SEEDS", "400"))  # read at import, because RESPKV_ variables are hidden from tests
 SECONDS_MAX = 12.0 if SEEDS == 400 else float("inf")
 SEEDS_MIN = 20
 STEPS = 30
@@ -34,7 +34,7 @@ def memory_directory(fallback: Path) -> Path:
 
 
 def disturb(world: World, rng: random.Random) -> None:
-    """One thing happens."""
+    """Performs one random action."""
     event = rng.choice(("write",) * 3 + tuple(fault for fault in FAULTS if fault != "flap"))
     if event == "write":
         for leader in world.leaders_now():
@@ -45,7 +45,7 @@ def disturb(world: World, rng: random.Random) -> None:
 
 
 def inflict(world: World, rng: random.Random, fault: str) -> None:
-    """One of `FAULTS`."""
+    """Injects one of `FAULTS`."""
     up = [node for node in world.nodes.values() if node.up]
     node, names = rng.choice(up), list(world.names)
     match fault:
@@ -77,7 +77,7 @@ def restart(world: World, names: list[str]) -> None:
 
 
 def recover(world: World) -> WorldNode:
-    """All faults end; the cluster must lead, write and agree again."""
+    """Ends all faults and checks that the group elects a leader, accepts writes and converges."""
     world.drop = world.duplicate = world.reorder = 0.0
     restart(world, list(world.names))
     world.heal()
@@ -112,7 +112,7 @@ def one_seed(seed: int, root: Path) -> None:
         shutil.rmtree(root, ignore_errors=True)
 
 
-def test_no_seed_breaks_the_promises_of_raft(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_seed_violates_raft_safety(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Clock, "now", Clock.now)
     root, end = memory_directory(tmp_path), time.monotonic() + SECONDS_MAX
     for seed in range(SEEDS):

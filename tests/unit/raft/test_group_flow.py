@@ -1,4 +1,4 @@
-"""How a Raft leader feeds followers: what they take, again what was lost, a snapshot if they are too far behind."""
+"""Raft replication: flow control, retransmission, and snapshots for followers that are too far behind."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[.
     yield from worlds(tmp_path, monkeypatch)
 
 
-# hole 19
-def test_what_is_under_way_to_a_follower_is_bounded(make: Callable[..., World]) -> None:
+# defect 19
+def test_the_bytes_in_flight_to_a_follower_are_bounded(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
     world.isolate("c")
@@ -83,17 +83,17 @@ def test_lost_appends_are_sent_again_even_if_they_fill_the_window(
     world.run_until(lambda: leader.group.commit == index, 2 * replication.LOST_AFTER_S)
 
 
-def test_how_long_a_message_may_be_on_its_way_is_bounded_and_starts_over_with_the_link() -> None:
+def test_the_retransmission_timeout_is_bounded_and_reset_by_a_new_link() -> None:
     window = replication._Window()
     window.add(1, 100, 0.0)
-    asked = [now for now in range(400) if window.seems_lost(now)]
+    asked = [now for now in range(400) if window.has_timed_out(now)]
     assert asked == [5, 15, 35, 75, 135, 195, 255, 315, 375]
     window.clear()
     window.add(1, 100, 1000.0)
-    assert [now for now in range(1000, 1012) if window.seems_lost(now)] == [1005]
+    assert [now for now in range(1000, 1012) if window.has_timed_out(now)] == [1005]
 
 
-def test_a_follower_behind_the_base_wants_a_snapshot_and_goes_on_behind_it(make: Callable[..., World]) -> None:
+def test_a_follower_behind_the_base_needs_a_snapshot_and_continues_after_it(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
     world.isolate("c")
@@ -112,7 +112,7 @@ def test_a_follower_behind_the_base_wants_a_snapshot_and_goes_on_behind_it(make:
     assert applied(world.nodes["c"]) == applied(leader)
 
 
-def test_a_snapshot_keeps_what_the_log_holds_behind_it(make: Callable[..., World]) -> None:
+def test_installing_a_snapshot_keeps_the_matching_entries_after_it(make: Callable[..., World]) -> None:
     world = make(3)
     world.leader()
     world.write(*[b"%d" % n for n in range(9)])
@@ -135,7 +135,7 @@ def test_a_snapshot_that_contradicts_the_log_replaces_it(make: Callable[..., Wor
     assert list(log) == [(b"\x01", log.base_index, 9)]
 
 
-def test_a_restart_goes_on_behind_the_applied_index_with_a_trimmed_journal(make: Callable[..., World]) -> None:
+def test_a_restart_with_a_trimmed_journal_resumes_after_the_applied_index(make: Callable[..., World]) -> None:
     world = make(3)
     world.leader()
     world.write(*[b"%d" % n for n in range(30)])

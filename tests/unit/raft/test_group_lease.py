@@ -1,4 +1,4 @@
-"""The lease of a Raft leader: over before another leader can exist."""
+"""The lease of a Raft leader, which must expire before another leader can exist."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[.
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_lease_is_over_before_another_leader_can_exist(make: Callable[..., World], seed: int) -> None:
-    world = make(3 + 2 * (seed % 2), seed=seed)  # World.check_lease looks at every event
+def test_a_lease_expires_before_another_leader_can_exist(make: Callable[..., World], seed: int) -> None:
+    world = make(3 + 2 * (seed % 2), seed=seed)  # World.check_lease runs after every event
     for notice in (True, False, True):
         leader = world.leader()
         world.settle(0.3)
@@ -100,7 +100,7 @@ def test_a_leader_that_stepped_down_has_no_lease(make: Callable[..., World]) -> 
     assert leader.group.confirmed < world.now - 100
 
 
-def test_a_process_that_stood_still_has_no_lease_when_it_wakes(make: Callable[..., World]) -> None:
+def test_a_paused_process_has_no_lease_when_it_resumes(make: Callable[..., World]) -> None:
     world = make(3)
     leader = world.leader()
     world.settle(0.3)

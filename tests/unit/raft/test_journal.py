@@ -1,4 +1,4 @@
-"""The journal as its shards use it: what is durable is found again, whatever the disk did."""
+"""The journal as its shards use it: durable records are recovered whatever the disk does."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ State = tuple[int, str | None, list[tuple[bytes, int, int]]]
 
 
 class Quick(Disk):
-    """Files that outlive nothing: no test here cuts the power under it."""
+    """A disk for tests that never simulate a power loss."""
 
     def sync(self, fd: int) -> None: ...
 
@@ -62,7 +62,7 @@ def reopened(journal: Journal, path: Path) -> Journal:
     return opened(path, shards)
 
 
-# --- what survives ---
+# --- persistence ---
 
 
 def test_a_new_journal_has_empty_logs_with_entry_one_of_term_zero(tmp_path: Path) -> None:
@@ -100,7 +100,7 @@ def test_the_newest_of_several_votes_survives_many_roll_overs(tmp_path: Path) ->
     journal.close()
 
 
-def test_one_frame_holds_the_turn_of_all_shards_and_one_request_asks_for_its_sync(tmp_path: Path) -> None:
+def test_one_frame_and_one_sync_request_cover_all_shards(tmp_path: Path) -> None:
     journal = opened(tmp_path, (0, 1))
     asked: list[Any] = []
     journal.sync_request = lambda descriptors, sequence: asked.append((len(descriptors), sequence))
@@ -115,7 +115,7 @@ def test_one_frame_holds_the_turn_of_all_shards_and_one_request_asks_for_its_syn
 
 
 @pytest.mark.parametrize("outcome", [None, OSError(), "pending"])
-def test_frames_go_no_further_than_the_first_segment_is_cleared(
+def test_frames_use_only_the_zero_filled_part_of_the_first_segment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, outcome: Any
 ) -> None:
     monkeypatch.setattr("respkv.raft.journal.CLEARED_BYTES", 1024)
@@ -208,7 +208,7 @@ def test_a_truncation_that_reaches_back_over_a_roll_over_survives_the_release_of
     journal.close()
 
 
-def test_a_roll_over_in_the_turn_of_a_reset_leaves_a_journal_that_opens(tmp_path: Path) -> None:
+def test_a_roll_over_in_the_same_flush_as_a_reset_leaves_a_journal_that_opens(tmp_path: Path) -> None:
     journal = opened(tmp_path)
     shard_log = journal.logs[0]
     while journal._at < 3500:
@@ -274,7 +274,7 @@ def test_a_segment_is_kept_while_its_entries_are_below_a_base_that_a_crash_could
     journal.close()
 
 
-def test_a_segment_stays_open_while_a_sync_that_names_it_is_under_way(tmp_path: Path) -> None:
+def test_a_segment_stays_open_while_its_sync_is_in_flight(tmp_path: Path) -> None:
     journal = opened(tmp_path)
     asked: list[int] = []
     shard_log = journal.logs[0]
@@ -296,7 +296,7 @@ def test_a_segment_stays_open_while_a_sync_that_names_it_is_under_way(tmp_path: 
     journal.close()
 
 
-def test_a_life_of_the_journal_has_a_salt_of_its_own_and_all_its_segments_have_it(tmp_path: Path) -> None:
+def test_each_opening_draws_a_new_salt_that_all_its_segments_share(tmp_path: Path) -> None:
     seen: set[bytes] = set()
     for life in range(3):
         journal = opened(tmp_path)
@@ -308,8 +308,8 @@ def test_a_life_of_the_journal_has_a_salt_of_its_own_and_all_its_segments_have_i
         journal.close()
 
 
-def test_values_made_of_forged_frames_are_never_taken_for_frames(tmp_path: Path) -> None:
-    """They lie behind the end of the log, in segments that are used again."""
+def test_forged_frames_in_values_are_never_read_as_frames(tmp_path: Path) -> None:
+    """The forged frames lie after the end of the log, in recycled segments."""
     rest = struct.pack("<QQQ", 0, 1 << 60, 1 << 60)
     forged = b"".join(mark + struct.pack("<I", crc32(rest)) + rest for mark in (b"RJF1", MAGIC[:4], MAGIC[4:]))
     journal = opened(tmp_path)
@@ -328,7 +328,7 @@ def test_values_made_of_forged_frames_are_never_taken_for_frames(tmp_path: Path)
     journal.close()
 
 
-def test_a_write_ends_with_a_page_so_that_none_has_to_be_read(tmp_path: Path) -> None:
+def test_a_write_ends_at_a_page_boundary_so_that_no_page_is_read(tmp_path: Path) -> None:
     ends: list[int] = []
 
     class Observed(Quick):
@@ -345,7 +345,7 @@ def test_a_write_ends_with_a_page_so_that_none_has_to_be_read(tmp_path: Path) ->
     journal.close()
 
 
-def test_a_released_segment_is_used_again_and_its_old_frames_stay_dead(tmp_path: Path) -> None:
+def test_a_released_segment_is_recycled_and_its_old_frames_are_ignored(tmp_path: Path) -> None:
     journal = opened(tmp_path)
     for _ in range(6):
         fill(journal, segments=len(journal._segments) + 1)
@@ -394,7 +394,7 @@ def test_nothing_is_durable_before_its_sync(tmp_path: Path) -> None:
     journal.close()
 
 
-def test_a_sync_under_way_does_not_bless_what_was_rewritten_after_a_truncation(tmp_path: Path) -> None:
+def test_a_sync_in_flight_does_not_cover_entries_rewritten_after_a_truncation(tmp_path: Path) -> None:
     journal = opened(tmp_path)
     shard_log = journal.logs[0]
     for index in range(2, 8):
@@ -414,7 +414,7 @@ def test_a_sync_under_way_does_not_bless_what_was_rewritten_after_a_truncation(t
     journal.close()
 
 
-def test_a_truncation_takes_back_what_was_durable(tmp_path: Path) -> None:
+def test_a_truncation_lowers_the_durable_index(tmp_path: Path) -> None:
     journal = opened(tmp_path)
     shard_log = journal.logs[0]
     for index in range(2, 8):
@@ -426,7 +426,7 @@ def test_a_truncation_takes_back_what_was_durable(tmp_path: Path) -> None:
     journal.close()
 
 
-def test_a_sync_under_way_does_not_bless_a_later_vote(tmp_path: Path) -> None:
+def test_a_sync_in_flight_does_not_cover_a_later_vote(tmp_path: Path) -> None:
     journal = opened(tmp_path)
     shard_log = journal.logs[0]
     shard_log.setCurrentTerm(2, None)
@@ -457,7 +457,7 @@ def test_the_sync_request_names_every_file_that_has_unsynced_frames(tmp_path: Pa
     journal.close()
 
 
-def test_what_counts_without_a_sync_is_not_called_synced_so_that_a_power_cut_is_no_damage(tmp_path: Path) -> None:
+def test_frames_counted_without_a_sync_are_not_marked_synced_so_their_loss_is_not_corruption(tmp_path: Path) -> None:
     journal = opened(tmp_path)
     shard_log = journal.logs[0]
     offsets = []
@@ -500,7 +500,7 @@ def test_a_segment_rolled_off_before_its_sync_is_named_by_the_next_one_and_stays
     journal.close()
 
 
-def test_a_failed_sync_is_told_once_and_nothing_counts_or_is_written_afterwards(tmp_path: Path) -> None:
+def test_a_failed_sync_is_reported_once_and_nothing_is_written_or_durable_afterwards(tmp_path: Path) -> None:
     journal = opened(tmp_path)
     told: list[BaseException] = []
     journal.on_failure = told.append
@@ -517,7 +517,7 @@ def test_a_failed_sync_is_told_once_and_nothing_counts_or_is_written_afterwards(
     journal.close()
 
 
-def test_a_failed_write_is_told(tmp_path: Path) -> None:
+def test_a_failed_write_is_reported(tmp_path: Path) -> None:
     class Filling(Quick):
         full = False
 
@@ -542,7 +542,7 @@ def test_a_failed_write_is_told(tmp_path: Path) -> None:
 
 
 def history(path: Path) -> list[tuple[int, dict[int, State]]]:
-    """Writes a journal of two segments whose newest holds several frames; returns (offset behind, states) of those."""
+    """Writes a journal of two segments. Returns (end offset, states) for each of the newest segment's frames."""
     journal = opened(path, (0, 1))
     fill(journal)
     seen = [(journal._at, states(journal))]
@@ -632,7 +632,7 @@ def test_a_flipped_bit_in_an_older_segment_is_refused_wherever_it_is(tmp_path: P
         shutil.rmtree(copy)
 
 
-def test_check_finds_nothing_in_a_sound_or_torn_journal_and_says_if_there_is_none(tmp_path: Path) -> None:
+def test_check_finds_no_corruption_in_an_intact_or_torn_journal_and_reports_a_missing_one(tmp_path: Path) -> None:
     assert [finding.kind for finding in check(tmp_path)[0]] == ["damage"]
     seen = history(tmp_path)
     assert check(tmp_path)[0] == []
@@ -672,11 +672,11 @@ def test_a_second_process_is_refused_and_a_closed_journal_is_free(tmp_path: Path
 
 
 class Crash(BaseException):
-    """The process ends here. No Exception, so that nothing handles it."""
+    """Ends the simulated process. It is not an `Exception`, so that the code under test cannot catch it."""
 
 
 class Mortal(Disk):
-    """Dies before its n-th change; what is written stays in memory until it is synced."""
+    """A disk that crashes before its n-th change. Writes stay in memory until they are synced."""
 
     def __init__(self, calls: int) -> None:
         self.left = calls
@@ -729,7 +729,7 @@ class Mortal(Disk):
 
 
 def _live_on(path: Path, disk: Mortal, synced: list[dict[int, State]]) -> None:
-    """Opens, rolls over, trims and releases; appends to `synced` what is known to be on the disk."""
+    """Opens, rolls over, trims and releases a journal, appending each state that may be durable to `synced`."""
     journal = Journal.open(path, (0,), segment_bytes=1024, disk=disk)
     try:
         shard_log = journal.logs[0]
@@ -739,7 +739,7 @@ def _live_on(path: Path, disk: Mortal, synced: list[dict[int, State]]) -> None:
             shard_log.add(b"\0" + b"%d" % turn * 200, shard_log.last_index + 1, shard_log.term)
             if turn % 5 == 4:
                 shard_log.truncate(shard_log.last_index)
-            synced.append(states(journal))  # may be there, even if the crash comes before it is known
+            synced.append(states(journal))  # may be durable even if the crash comes before that is confirmed
             sync(journal)
             synced[:] = synced[-1:]
             if turn % 3 == 2:
@@ -760,7 +760,7 @@ def test_a_crash_before_any_disk_call_loses_nothing_that_was_synced(tmp_path: Pa
     while not ended:
         path = tmp_path / f"at-{calls}"
         disk, synced = Mortal(calls), []
-        for _ in range(2):  # the second life begins by recovering from the first
+        for _ in range(2):  # the second incarnation starts by recovering from the first
             try:
                 _live_on(path, disk, synced)
                 ended = True

@@ -1,4 +1,4 @@
-"""The library is the one that the core was written against, and nobody else reaches into it."""
+"""The adapter accepts only the PySyncObj release that it was written for, and alone uses its private names."""
 
 import re
 from pathlib import Path
@@ -49,7 +49,7 @@ def test_an_object_of_the_library_that_lacks_a_field_we_use_is_refused(
     journal.close()
 
 
-def test_only_the_core_touches_private_names_of_the_library_and_it_lists_all_of_them() -> None:
+def test_only_the_adapter_uses_private_names_of_the_library_and_it_lists_all_of_them() -> None:
     assert respkv.__file__ is not None
     root = Path(respkv.__file__).parent
     for path in root.rglob("*.py"):

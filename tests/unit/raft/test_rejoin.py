@@ -1,4 +1,4 @@
-"""A replica that lost what it promised: it has no voice before it has again what it could be asked for."""
+"""A replica that has lost durable state must not vote until it has every entry that it may have acknowledged."""
 
 from __future__ import annotations
 
@@ -52,9 +52,7 @@ def test_a_new_cluster_votes_as_soon_as_its_nodes_have_met(make: Callable[..., W
 
 
 @pytest.mark.parametrize(("size", "met"), [(2, 2), (3, 3), (4, 3), (5, 4)])
-def test_a_new_cluster_waits_until_no_two_parts_of_it_could_begin_apart(
-    make: Callable[..., World], size: int, met: int
-) -> None:
+def test_a_new_cluster_waits_until_it_cannot_be_founded_twice(make: Callable[..., World], size: int, met: int) -> None:
     world = make(size)
     world.partition(world.names[: met - 1], world.names[met - 1 :])
     world.run(30)
@@ -65,7 +63,7 @@ def test_a_new_cluster_waits_until_no_two_parts_of_it_could_begin_apart(
 
 @pytest.mark.parametrize("what", LOSSES)
 @pytest.mark.parametrize("size", [3, 5])
-def test_whatever_was_lost_the_node_votes_again_with_all_that_it_had(
+def test_after_any_loss_a_replica_recovers_its_entries_and_votes_again(
     make: Callable[..., World], size: int, what: str
 ) -> None:
     world = make(size)
@@ -94,8 +92,8 @@ def test_whatever_was_lost_the_node_votes_again_with_all_that_it_had(
     assert (node.repairs, [command for _, _, command in node.history if command[:1] == b"\0"][-1]) == (1, b"\x0099")
 
 
-def test_a_replica_that_lost_everything_gives_no_vote_while_it_knows_nothing(make: Callable[..., World]) -> None:
-    """The other two of three: one has every entry and is down, one has none. No leader may come of that."""
+def test_a_replica_that_lost_everything_does_not_vote_before_it_has_recovered(make: Callable[..., World]) -> None:
+    """Of the other two replicas, the one with all entries is down and the other has none. No leader may be elected."""
     world = make()
     behind = world.followers()[0]
     world.isolate(behind.name)
@@ -132,7 +130,7 @@ def test_the_term_of_every_other_replica_is_needed_to_bound_a_lost_vote(make: Ca
     assert lost.group.term >= max(node.group.term for node in world.nodes.values())
 
 
-def test_a_majority_that_lost_its_memory_elects_nobody(make: Callable[..., World]) -> None:
+def test_a_majority_that_lost_its_state_elects_no_leader(make: Callable[..., World]) -> None:
     world = make()
     world.leader()
     world.write(b"kept by one")
@@ -179,7 +177,7 @@ MUTATIONS: dict[str, tuple[type, str, Any]] = {
 
 
 @pytest.mark.parametrize("mutation", MUTATIONS)
-def test_the_stories_above_find_each_rule_that_is_left_out(
+def test_the_scenarios_above_detect_each_omitted_rule(
     make: Callable[..., World], monkeypatch: pytest.MonkeyPatch, mutation: str
 ) -> None:
     monkeypatch.setattr(*MUTATIONS[mutation])

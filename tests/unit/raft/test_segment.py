@@ -1,4 +1,4 @@
-"""The journal's bytes: the layout, and what a scan makes of files that were cut, flipped, zeroed or recycled."""
+"""The journal's format, and the scan of files that were truncated, corrupted, zeroed or recycled."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ def entry(index: int, payload: bytes = b"\0x") -> bytes:
 
 
 Turn = tuple[int, int, list[bytes]]
-"""Sequence, synced and records of a frame to be."""
+"""The sequence number, `synced` field and records of a frame to be encoded."""
 
 
 def laid_out(number: int, *turns: Turn, fresh: bool, salt: bytes = SALT) -> list[bytes]:
-    """Head and frames of a segment; the head comes with the first frame."""
+    """Encodes a segment's frames; the first includes the header."""
     head = Head(salt, number, fresh)
     data, parts = head.encode(), []
     for turn in turns:
@@ -61,7 +61,7 @@ def flip(path: Path, offset: int, bit: int = 0) -> None:
     path.write_bytes(data)
 
 
-def test_a_head_is_magic_salt_number_fresh_and_crc() -> None:
+def test_a_header_is_magic_salt_number_fresh_and_crc() -> None:
     data = Head(SALT, 5, fresh=True).encode()
     assert data[:36] == b"RKVJRNL3" + SALT + struct.pack("<QI", 5, 1)
     assert data[36:] == struct.pack("<I", crc32(data[:36]))
@@ -89,7 +89,7 @@ def test_a_record_is_kind_shard_index_term_length_and_payload(tmp_path: Path) ->
     assert list(frames[0].records()) == [(1, 0, 2, 1, b"\0ab"), (1, 0, 3, 1, b"")]
 
 
-def test_segments_are_listed_by_number_and_strangers_are_not(tmp_path: Path) -> None:
+def test_segments_are_listed_by_number_and_other_files_are_ignored(tmp_path: Path) -> None:
     for name in ("0000000000000010.journal", "0000000000000002.journal", "x.journal", "3.tmp"):
         (tmp_path / name).touch()
     assert [number for number, _ in list_segments(tmp_path)] == [2, 10]
@@ -99,7 +99,7 @@ def test_no_segment_at_all_is_an_empty_journal(tmp_path: Path) -> None:
     assert scan(tmp_path) == ([], None)
 
 
-def test_zeros_behind_the_last_frame_are_its_end_and_nothing_torn(tmp_path: Path) -> None:
+def test_zeros_after_the_last_frame_are_a_clean_end(tmp_path: Path) -> None:
     write(tmp_path, 1, *laid_out(1, (1, 0, []), (2, 1, [entry(2)]), fresh=True), size=4096)
     frames, torn = scan(tmp_path)
     assert [frame.sequence for frame in frames] == [1, 2]
@@ -149,7 +149,7 @@ def test_a_lost_frame_with_a_later_unsynced_one_is_cut_and_reported(tmp_path: Pa
     assert torn == (path, len(first))
 
 
-def test_damage_at_the_end_of_a_segment_is_proved_by_the_next_one(tmp_path: Path) -> None:
+def test_corruption_at_the_end_of_a_segment_is_proved_by_the_next_one(tmp_path: Path) -> None:
     first, second = laid_out(1, (1, 0, []), (2, 1, [entry(2)]), fresh=True)
     path = write(tmp_path, 1, first, second)
     write(tmp_path, 2, *laid_out(2, (3, 2, []), fresh=False))
@@ -163,10 +163,10 @@ def test_damage_at_the_end_of_a_segment_is_proved_by_the_next_one(tmp_path: Path
 def test_frames_of_an_earlier_use_are_never_read_wherever_they_lie(tmp_path: Path, number: int, salt: bytes) -> None:
     first, second = laid_out(2, (10, 9, []), (11, 10, [entry(2)]), fresh=True)
     at = len(first) + len(second)
-    for newest in (8, 12, 40):  # a power cut may take sequence numbers back
+    for newest in (8, 12, 40):  # a power loss may lower the sequence number
         turns = [(n, n - 1, [entry(90 + n)]) for n in range(1, newest)]
         old = b"".join(laid_out(number, *turns, fresh=True, salt=salt))
-        for shift in (*range(0, 60, 7), at):  # at: in the very places where they lay
+        for shift in (*range(0, 60, 7), at):  # at: exactly their original offsets
             write(tmp_path, 2, first, second, old[shift:])
             assert sequences(tmp_path) == [10, 11]
             assert scan(tmp_path)[1] is None
@@ -178,8 +178,8 @@ def test_frames_copied_within_their_segment_are_never_read(tmp_path: Path) -> No
     assert sequences(tmp_path) == [1, 2, 3]
 
 
-def test_what_a_client_can_make_of_all_that_is_published_is_no_frame(tmp_path: Path) -> None:
-    """As a value that lies behind the log's end, for every mark, seed and offset that does not take the salt."""
+def test_a_client_cannot_forge_a_frame_without_the_salt(tmp_path: Path) -> None:
+    """Places a forged value after the end of the log, for every mark, seed and offset that does not use the salt."""
     first, second = laid_out(1, (1, 0, []), (2, 1, [entry(2)]), fresh=True)
     at = len(first) + len(second)
     rest = struct.pack("<QQQ", 0, 1 << 60, 1 << 60)
@@ -192,28 +192,28 @@ def test_what_a_client_can_make_of_all_that_is_published_is_no_frame(tmp_path: P
             assert ([frame.sequence for frame in frames], torn) == ([1, 2], None)
 
 
-def test_the_salt_of_the_oldest_segment_proves_damage_in_the_head_of_a_later_one(tmp_path: Path) -> None:
+def test_the_salt_of_the_oldest_segment_proves_corruption_in_a_later_header(tmp_path: Path) -> None:
     write(tmp_path, 1, *laid_out(1, (1, 0, []), (2, 1, [entry(2)]), fresh=True))
     for synced in (2, 3):
         parts = laid_out(2, (3, 2, []), (4, synced, [entry(3)]), fresh=False)
         for offset in range(HEAD_BYTES):
             flip(write(tmp_path, 2, *parts), offset)
             if synced == 3:
-                with pytest.raises(JournalDamaged, match="frame 3 is damaged"):
+                with pytest.raises(JournalDamaged, match="frame 3 is corrupt"):
                     scan(tmp_path)
             else:
                 assert sequences(tmp_path) == [1, 2]
                 assert scan(tmp_path)[1] is not None, "what is cut off is told"
 
 
-def test_files_of_the_format_before_are_refused(tmp_path: Path) -> None:
+def test_files_of_an_unsupported_earlier_format_are_refused(tmp_path: Path) -> None:
     rest = struct.pack("<QQQ", 0, 1, 0)
     write(tmp_path, 1, b"RJF1" + struct.pack("<I", crc32(rest)) + rest, size=4096)
-    with pytest.raises(JournalDamaged, match="offset 0: the oldest segment does not begin with a head RKVJRNL3"):
+    with pytest.raises(JournalDamaged, match="offset 0: the oldest segment lacks a valid header RKVJRNL3"):
         scan(tmp_path)
 
 
-def test_a_recycled_segment_that_was_not_begun_is_no_part_of_the_journal(tmp_path: Path) -> None:
+def test_a_recycled_segment_without_new_frames_is_not_part_of_the_journal(tmp_path: Path) -> None:
     write(tmp_path, 2, *laid_out(2, (10, 9, []), fresh=True))
     write(tmp_path, 3, *laid_out(1, (4, 3, []), (5, 4, [entry(77)]), fresh=False))
     frames, torn = scan(tmp_path)
@@ -227,7 +227,7 @@ def test_a_fresh_segment_supersedes_all_older_ones(tmp_path: Path) -> None:
     assert sequences(tmp_path) == [3]
 
 
-def test_a_damaged_head_or_first_frame_of_the_oldest_segment_is_refused(tmp_path: Path) -> None:
+def test_a_corrupt_header_or_first_frame_of_the_oldest_segment_is_refused(tmp_path: Path) -> None:
     for offset in range(HEAD_BYTES + FRAME.size):
         path = write(tmp_path, 1, *laid_out(1, (1, 0, []), fresh=True))
         flip(path, offset)

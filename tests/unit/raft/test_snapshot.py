@@ -1,4 +1,4 @@
-"""Snapshots on their way from a leader to a follower: all of it, or nothing of it."""
+"""Snapshot transfer from a leader to a follower, which installs all of it or nothing."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class FakeSource:
 
 
 class Transfer:
-    """A sender and a receiver with a wire between them that the test moves."""
+    """A sender and a receiver whose messages the test delivers by hand."""
 
     def __init__(self, path: Path, contents: dict[str, bytes], index: int = 100, applied: int = 50) -> None:
         path.mkdir(exist_ok=True)
@@ -115,7 +115,7 @@ def transfer(tmp_path: Path) -> Iterator[Transfer]:
     made.sender.stop()
 
 
-def test_all_files_arrive_whole_and_are_handed_over_once(transfer: Transfer) -> None:
+def test_all_files_arrive_intact_and_are_installed_once(transfer: Transfer) -> None:
     transfer.run()
     assert transfer.installed == [(100, 7)]
     assert transfer.contents == CONTENTS
@@ -125,7 +125,7 @@ def test_all_files_arrive_whole_and_are_handed_over_once(transfer: Transfer) -> 
     assert not transfer.receiver.busy
 
 
-def test_a_large_snapshot_is_synced_bit_by_bit_while_it_comes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_snapshot_is_synced_incrementally(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("respkv.raft.snapshot.SYNC_BYTES", 3 * CHUNK_BYTES)
     transfer = Transfer(tmp_path / "t", {"a": bytes(10 * CHUNK_BYTES), "b": bytes(CHUNK_BYTES)})
     written: dict[int, int] = {}
@@ -158,7 +158,7 @@ def test_a_snapshot_without_files_or_with_empty_ones_arrives(tmp_path: Path) -> 
         assert transfer.sender.finished
 
 
-def test_nothing_is_handed_over_before_the_last_byte(transfer: Transfer) -> None:
+def test_nothing_is_installed_before_the_last_byte(transfer: Transfer) -> None:
     while not transfer.installed:
         assert transfer.receiver.busy or transfer.to_follower[0][0] == SNAPSHOT_BEGIN
         message = transfer.receive()
@@ -167,7 +167,7 @@ def test_nothing_is_handed_over_before_the_last_byte(transfer: Transfer) -> None
     assert message[0] == SNAPSHOT_END
 
 
-def test_no_more_than_the_window_is_under_way(tmp_path: Path) -> None:
+def test_no_more_than_the_window_is_in_flight(tmp_path: Path) -> None:
     transfer = Transfer(tmp_path, {"big": bytes(30 * CHUNK_BYTES)})
     transfer.receive()
     transfer.acknowledge()
@@ -179,7 +179,7 @@ def test_no_more_than_the_window_is_under_way(tmp_path: Path) -> None:
     transfer.sender.stop()
 
 
-def test_a_transfer_that_does_not_move_is_given_up(transfer: Transfer) -> None:
+def test_a_stalled_transfer_is_aborted(transfer: Transfer) -> None:
     transfer.receive()
     transfer.acknowledge(now=1.0)
     transfer.sender.tick(1.0 + STALLED_S)
@@ -194,7 +194,7 @@ def test_a_transfer_that_does_not_move_is_given_up(transfer: Transfer) -> None:
 def test_a_file_that_cannot_be_read_ends_the_transfer(tmp_path: Path) -> None:
     transfer = Transfer(tmp_path, CONTENTS)
     os.close(transfer.source.files[0].fd)
-    transfer.source.files[0].fd = os.open(tmp_path, os.O_RDONLY)  # reading a directory is an error of the system's
+    transfer.source.files[0].fd = os.open(tmp_path, os.O_RDONLY)  # reading a directory raises OSError
     transfer.run()
     assert transfer.sender.finished
     assert transfer.source.closed == 1
@@ -231,7 +231,7 @@ def test_a_chunk_beyond_the_end_of_its_file_ends_the_transfer(transfer: Transfer
     assert not transfer.incoming.exists()
 
 
-def test_an_end_that_counts_other_chunks_ends_the_transfer(transfer: Transfer) -> None:
+def test_an_end_with_the_wrong_chunk_count_aborts_the_transfer(transfer: Transfer) -> None:
     transfer.receive()
     transfer.receiver.receive("leader", SnapshotEnd(SNAPSHOT_END, 3, 11, 2), 50)
     assert transfer.to_leader[-1][3] == -1
@@ -259,8 +259,8 @@ def test_a_snapshot_that_another_leader_has_overtaken_never_moves_the_replica_ba
     assert not transfer.incoming.exists()
 
 
-def test_a_snapshot_whose_leader_is_none_any_more_leaves_nothing_behind(transfer: Transfer) -> None:
-    """Its sender says nothing more; another leader has sent the entries."""
+def test_a_snapshot_from_a_deposed_leader_is_cleaned_up(transfer: Transfer) -> None:
+    """The sender has gone silent, and another leader has sent the entries."""
     transfer.receive()
     transfer.acknowledge()
     transfer.receive()
@@ -272,7 +272,7 @@ def test_a_snapshot_whose_leader_is_none_any_more_leaves_nothing_behind(transfer
     assert not transfer.incoming.exists()
 
 
-def test_a_new_transfer_replaces_the_one_under_way_and_the_old_ones_chunks_are_refused(transfer: Transfer) -> None:
+def test_a_new_transfer_replaces_the_current_one_whose_chunks_are_then_refused(transfer: Transfer) -> None:
     transfer.receive()
     transfer.acknowledge()
     answers: list[Any] = []
@@ -286,7 +286,7 @@ def test_a_new_transfer_replaces_the_one_under_way_and_the_old_ones_chunks_are_r
     assert transfer.contents == {"f": b"y"}
 
 
-def test_a_lost_link_drops_what_came_over_it_and_nothing_else(transfer: Transfer) -> None:
+def test_a_lost_link_aborts_only_its_own_transfer(transfer: Transfer) -> None:
     transfer.receive()
     transfer.receiver.drop("other")
     assert transfer.receiver.busy
@@ -296,7 +296,7 @@ def test_a_lost_link_drops_what_came_over_it_and_nothing_else(transfer: Transfer
 
 
 @pytest.mark.parametrize("name", ["../evil", "/etc/evil", ".hidden", "a/b", "..", "."])
-def test_file_names_that_lead_elsewhere_are_refused(tmp_path: Path, name: str) -> None:
+def test_file_names_outside_the_directory_are_refused(tmp_path: Path, name: str) -> None:
     transfer = Transfer(tmp_path, {})
     with pytest.raises(ValueError, match="may not contain"):
         transfer.receiver.receive("leader", SnapshotBegin(SNAPSHOT_BEGIN, 3, 11, 8, 100, 7, [[name, 1]]), 50)
@@ -304,11 +304,11 @@ def test_file_names_that_lead_elsewhere_are_refused(tmp_path: Path, name: str) -
     assert not (tmp_path / "evil").exists()
 
 
-# -- disks without room
+# -- full disks
 
 
 class Failing(Disk):
-    """Its calls of one `kind` fail from the `after`-th on."""
+    """A disk whose calls of one `kind` fail, starting with call number `after`."""
 
     def __init__(self, kind: str, code: int, after: int = 0) -> None:
         self.opened: set[int] = set()
@@ -349,7 +349,7 @@ def assert_refused(transfer: Transfer) -> None:
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE])
 @pytest.mark.parametrize(("kind", "after"), [("create", 0), ("create", 2), ("write", 0), ("write", 3)])
-def test_a_disk_that_is_full_refuses_the_snapshot_and_goes_on(
+def test_a_follower_with_a_full_disk_refuses_the_snapshot_and_keeps_running(
     transfer: Transfer, kind: str, after: int, code: int
 ) -> None:
     transfer.receiver._disk = disk = Failing(kind, code, after)
@@ -374,8 +374,8 @@ def test_the_disk_has_room_again_and_the_next_snapshot_arrives(tmp_path: Path) -
 
 
 @pytest.mark.parametrize(("kind", "code"), [("create", errno.EIO), ("write", errno.EIO), ("sync", errno.ENOSPC)])
-def test_a_disk_that_fails_is_not_taken_for_a_full_one(transfer: Transfer, kind: str, code: int) -> None:
-    """After a failed sync nobody knows what the disk has, whatever the reason."""
+def test_a_failing_disk_is_not_mistaken_for_a_full_one(transfer: Transfer, kind: str, code: int) -> None:
+    """After a failed sync the content of the disk is unknown, whatever the error code."""
     transfer.receiver._disk = Failing(kind, code)
     with pytest.raises(OSError, match=os.strerror(code)):
         transfer.run()
@@ -393,7 +393,7 @@ def test_a_snapshot_begins_only_if_there_is_room_for_all_of_it(transfer: Transfe
         assert transfer.contents == CONTENTS
 
 
-def test_a_snapshot_leaves_the_room_that_others_need_though_they_write_meanwhile(
+def test_a_snapshot_preserves_the_disk_headroom_despite_concurrent_writers(
     transfer: Transfer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("respkv.raft.snapshot.SYNC_BYTES", CHUNK_BYTES)
@@ -408,7 +408,7 @@ def test_a_snapshot_leaves_the_room_that_others_need_though_they_write_meanwhile
     assert_refused(transfer)
 
 
-def test_what_transfers_have_left_is_removed_and_nothing_else(tmp_path: Path) -> None:
+def test_only_the_leftovers_of_transfers_are_removed(tmp_path: Path) -> None:
     for name in ("journal", "shard-0", "shard-0.incoming", "shard-1", "shard-1.damaged-17", "shard-12.incoming"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "000001.0.data").write_bytes(b"x")
@@ -416,7 +416,7 @@ def test_what_transfers_have_left_is_removed_and_nothing_else(tmp_path: Path) ->
     assert sorted(path.name for path in tmp_path.iterdir()) == ["journal", "shard-0", "shard-1", "shard-1.damaged-17"]
 
 
-# -- the leader's side: when a transfer begins, and how much of the log it needs
+# -- the leader: when a transfer starts, and how much of the log it retains
 
 
 class FakeGroup:
@@ -435,7 +435,7 @@ class FakeGroup:
 
 
 class Leader:
-    """The transfers of a leader at `time`; `answer` is a follower's to the newest message of a transfer."""
+    """A leader's transfers at `time`. `answer` sends a follower's response to the newest message of a transfer."""
 
     def __init__(self) -> None:
         self.time = 1000.0
@@ -461,7 +461,7 @@ class Leader:
         self.answer(peer, 1)
 
     def waits(self) -> float:
-        """How long it takes until the next transfer may begin."""
+        """Returns the delay until the next transfer may start."""
         begun = self.time
         while not self.snapshots.supervise():
             self.time += 0.5
@@ -473,7 +473,7 @@ def leader() -> Leader:
     return Leader()
 
 
-def test_a_snapshot_for_which_there_are_no_descriptors_is_begun_later(leader: Leader) -> None:
+def test_a_snapshot_is_postponed_when_descriptors_run_out(leader: Leader) -> None:
     def refuse() -> None:
         raise OSError(errno.EMFILE, "Too many open files")
 
@@ -483,7 +483,7 @@ def test_a_snapshot_for_which_there_are_no_descriptors_is_begun_later(leader: Le
     assert leader.snapshots.senders.keys() == {"n2"}
 
 
-def test_a_follower_that_refuses_is_left_alone_longer_each_time(leader: Leader) -> None:
+def test_the_backoff_grows_with_each_refusal(leader: Leader) -> None:
     waits = []
     for _ in range(8):
         assert leader.begin() == {"n2"}
@@ -492,7 +492,7 @@ def test_a_follower_that_refuses_is_left_alone_longer_each_time(leader: Leader) 
     assert waits == [min(RETRY_S * 2**n, RETRY_MAX_S) for n in range(8)]
 
 
-def test_a_follower_that_was_left_alone_is_no_hindrance_to_others(leader: Leader) -> None:
+def test_one_followers_backoff_does_not_delay_others(leader: Leader) -> None:
     leader.begin()
     leader.answer("n2", -1)
     leader.group.snapshot_wanted.add("n3")
@@ -500,7 +500,7 @@ def test_a_follower_that_was_left_alone_is_no_hindrance_to_others(leader: Leader
 
 
 @pytest.mark.parametrize("event", ["delivered", "link", "lead"])
-def test_patience_begins_anew_with_success_a_new_link_and_a_new_lead(leader: Leader, event: str) -> None:
+def test_the_backoff_is_reset_by_success_a_new_link_or_new_leadership(leader: Leader, event: str) -> None:
     for _ in range(2):
         leader.begin()
         leader.answer("n2", -1)
@@ -517,7 +517,7 @@ def test_patience_begins_anew_with_success_a_new_link_and_a_new_lead(leader: Lea
     assert leader.waits() == RETRY_S
 
 
-def test_a_transfer_that_stalls_is_followed_by_a_rest(leader: Leader) -> None:
+def test_a_stalled_transfer_is_followed_by_a_backoff(leader: Leader) -> None:
     leader.begin()
     leader.time += STALLED_S + 1
     assert leader.snapshots.supervise() == set()
@@ -531,7 +531,7 @@ def test_nothing_is_sent_to_a_follower_without_a_link(leader: Leader) -> None:
     assert leader.begin() == {"n2"}
 
 
-def test_the_log_is_kept_behind_the_oldest_snapshot_under_way(leader: Leader) -> None:
+def test_the_log_is_retained_from_the_oldest_snapshot_in_flight(leader: Leader) -> None:
     assert leader.snapshots.trimmable(500) == 500
     leader.begin(300)
     leader.group.snapshot_wanted.add("n3")

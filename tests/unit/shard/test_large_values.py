@@ -179,7 +179,7 @@ def test_a_last_chunk_without_its_earlier_chunks_is_rejected(make: Callable[...,
     log = leader.group.log
     log.add(b"\x10piece", log.last_index + 1, leader.group.term)
     log.add(b"\x11\x02\0\0\0head", log.last_index + 1, leader.group.term)
-    with pytest.raises(ValueError, match="2 pieces are not before it"):
+    with pytest.raises(ValueError, match="2 chunks do not precede it"):
         raft_long.collect(log, log.last_index)
 
 

@@ -494,13 +494,13 @@ def test_a_call_that_fails_leaves_the_old_identity_or_the_new_one(tmp_path: Path
     for root, disk in each_call(tmp_path, story):
         Identity(root, Disk()).meet(0, "n3", "kept")
         disk.__init__(root, disk._at, disk._code, lasting=disk._lasting)  # type: ignore[misc]  # it knows the file now
-        before = Identity(root, Disk()).life
+        before = Identity(root, Disk()).incarnation
         try:
             story(root, disk)
         except OSError:
             pass
         after = Identity(root, Disk())
-        assert (after.life, after.met(0, "n3")) == (before, "kept")
+        assert (after.incarnation, after.met(0, "n3")) == (before, "kept")
         assert after.met(0, "n2") in {None, "a life", "another life"}
 
 
@@ -509,10 +509,10 @@ def test_an_identity_that_does_not_check_begins_another_life(tmp_path: Path) -> 
     content = (tmp_path / "identity").read_bytes()
     for at in range(len(content)):
         (tmp_path / "identity").write_bytes(content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :])
-        assert Identity(tmp_path).life != first.life
+        assert Identity(tmp_path).incarnation != first.incarnation
     for length in range(len(content)):
         (tmp_path / "identity").write_bytes(content[:length])
-        assert Identity(tmp_path).life != first.life
+        assert Identity(tmp_path).incarnation != first.incarnation
 
 
 # --- a snapshot on its way in ---
