@@ -1,1 +1,1 @@
-"""The typed view of one shard's data: what Redis's commands work on, over the Bitcask log."""
+"""The typed view of one shard's data on which commands are executed. `respkv.keyspace.db` is the entry point."""

@@ -1,4 +1,4 @@
-"""What a run of commands has changed, until the entry with it is applied."""
+"""The changes of a write transaction, from its start until its log entry is applied."""
 
 from __future__ import annotations
 
@@ -10,46 +10,47 @@ from respkv.storage.batch import EXPIRED, Batch, Patch, State
 from respkv.storage.record import Record
 
 WRITTEN_BYTES_MAX: Final = 1 << 30
-"""The commands of an entry write no more than about this: it has to fit into one file."""
+"""The approximate limit for the writes of one entry, which has to fit into one data file."""
 
 
 @dataclass(slots=True, eq=False)
 class Changes:
-    """What a run has changed: the records in `batch`, and what takes effect when they are applied."""
+    """The records that a write transaction has written (`batch`), and the side effects that follow when they are
+    applied."""
 
     batch: Batch
     long_bytes: int = 0
-    hits: int = 0  # of `Db.read_string`
+    hits: int = 0  # counted by `Db.read_string`
     misses: int = 0
-    patched: list[bytes] = field(default_factory=list)  # long strings of which a part was changed
-    raws: set[bytes] = field(default_factory=set)  # strings changed in place: see `respkv.keyspace.strings`
+    patched: list[bytes] = field(default_factory=list)  # large strings that were partially updated
+    raws: set[bytes] = field(default_factory=set)  # strings modified in place: see `respkv.keyspace.strings`
     stamps: dict[bytes, tuple[int, float]] = field(default_factory=dict)  # see `respkv.shard.state.watches`
-    after: list[Callable[[], None]] = field(default_factory=list)  # to be called
+    after: list[Callable[[], None]] = field(default_factory=list)  # called when the entry is applied
 
     @property
     def value_bytes(self) -> int:
-        """Size of the written values, or more."""
+        """An upper bound for the size of the written values."""
         return self.batch.put_bytes + self.long_bytes
 
     @property
     def are_full(self) -> bool:
-        """Whether one entry can hold no more than about this."""
+        """Whether the written values have reached `WRITTEN_BYTES_MAX`."""
         batch = self.batch
         if batch.put_bytes < WRITTEN_BYTES_MAX:
             return False
-        batch.put_bytes = sum(map(_value_bytes, batch.changes.values()))  # less what was replaced since
+        batch.put_bytes = sum(map(_value_bytes, batch.changes.values()))  # recount without overwritten values
         return batch.put_bytes >= WRITTEN_BYTES_MAX
 
     @property
     def touched(self) -> Iterator[bytes]:
-        """The keys that were written. The removal of an expired one does not count."""
+        """The keys that were written. Removing an expired key does not count."""
         for key, state in self.batch.changes.items():
             if state is not EXPIRED:
                 yield key
 
 
 def _value_bytes(state: State) -> int:
-    """What a change holds in memory. Values in parts belong to others."""
+    """The memory that a change holds. A chunked value is not counted, because the caller owns its buffers."""
     if isinstance(state, bytes):
         return len(state)
     if isinstance(state, Patch):

@@ -113,5 +113,5 @@ class CollectionOps(WriteTxn):
     def _put_root(self, key: bytes, root: Page, expire_ms: int) -> None:
         if self.observer is not None:
             self.observer.writing(self, key, puts=True)
-        self._begin_write(key).batch.changes[key] = Record(root.type, expire_ms, b"")  # `Pages.finish` gives it a value
+        self._begin_write(key).batch.changes[key] = Record(root.type, expire_ms, b"")  # `Pages.finish` adds the value
         self.pages.open(key, root)

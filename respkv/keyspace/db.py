@@ -124,11 +124,11 @@ class Db(StringOps, CollectionOps):
                 changes.raws.add(key)
             batch.put(key, plain, STRING, at_ms)
         elif self.patches and at_ms <= EXPIRY_MAX and (state is None or is_expiry(state)):
-            self.pages.outlast(key)
+            self.pages.note_expiry_change(key)
             batch.expire(key, at_ms)
         elif (collection := self.any_collection(key)) is not None:
             self._put_root(key, collection.root, at_ms)
-        elif (record := batch.get(key)) is None:  # all fields of a hash had expired
+        elif (record := batch.get(key)) is None:  # every field of the hash had expired
             return False
         else:
             if self.is_raw(key):

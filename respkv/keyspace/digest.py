@@ -1,8 +1,9 @@
-"""Digests of what keys hold, computed in slices that leave the event loop free.
+"""Digests of a shard and of single values, computed in slices so that the event loop is not blocked.
 
-That of a shard is the XOR of SHA-1 over `key length, key, type, expiry, value` of every live key. For the value of a
-collection stands a digest of its items: of a list in order, of others the XOR over each field with its value. So
-replicas that applied the same index have the same digest, whatever the layout of their files.
+A shard's digest is the XOR, over all live keys, of the SHA-1 of `key length, key, type, expiry, value`. A collection's
+value is represented by a digest of its items: in order for lists and streams, and the XOR over all field-value pairs
+for the other types. Replicas that have applied the same index therefore have the same digest, whatever the layout of
+their files.
 """
 
 from __future__ import annotations
@@ -19,15 +20,16 @@ from respkv.keyspace.values import PARTED, STRING
 
 _HEAD: Final = struct.Struct("<IBq")  # key length, type, expiry in ms
 _LENGTH: Final = struct.Struct("<I")
-_SLICE_COST: Final = 200  # keys in one slice, when they are small; about 1.5 ms
-_COST_BYTES: Final = 4096  # this many value bytes cost about as much as one more key,
-_ITEM_BYTES: Final = 64  # and so many of a collection
+_SLICE_COST: Final = 200  # small keys per slice; about 1.5 ms
+_COST_BYTES: Final = 4096  # bytes of a string that cost about as much as one key
+_ITEM_BYTES: Final = 64  # bytes of a collection that cost about as much as one key
 _DIGEST_BYTES: Final = 20
-_ITEMS: Final = 500  # of a collection in one slice
+_ITEMS: Final = 500  # items of a collection per slice
 
 
 class Digest(NamedTuple):
-    """`value` is 20 bytes. If `first_applied` and `last_applied` differ, writes came in between."""
+    """A 20-byte digest of `keys` keys. If `first_applied` and `last_applied` differ, entries were applied while it was
+    computed."""
 
     value: bytes
     keys: int
@@ -36,7 +38,8 @@ class Digest(NamedTuple):
 
 
 def digest(db: Db) -> Generator[None, None, Digest]:
-    """Yields between slices of about 1.5 ms. Not to be called during a run. Raises `Damaged`."""
+    """Computes the digest of a shard, yielding about every 1.5 ms. Must not be called in a write transaction. Raises
+    `Damaged`."""
     now_ms, first_applied = db.now_ms, db.engine.applied
     applied = Applied(db.engine)
     total, count, cost = 0, 0, 0
@@ -59,7 +62,8 @@ def digest(db: Db) -> Generator[None, None, Digest]:
 
 
 def digest_of_value(db: Db, key: bytes) -> Generator[None, None, bytes]:
-    """That of a key, but for its name and the time of its expiry; zeros if it is absent. As `digest`."""
+    """Computes the digest of one value and of whether it has an expiry; all zeros if the key is absent. Yields between
+    slices, and must not be called in a write transaction."""
     record = db.engine.get(key) if db.exists(key) else None
     if record is None:
         return bytes(_DIGEST_BYTES)
@@ -70,7 +74,7 @@ def digest_of_value(db: Db, key: bytes) -> Generator[None, None, bytes]:
 
 
 def digest_of_items(applied: Applied, key: bytes) -> Generator[None, None, bytes]:
-    """That of the collection under `key`. Yields between slices."""
+    """Computes the digest of the items of the collection under `key`. Yields between slices."""
     in_order, total = sha1(usedforsecurity=False), 0
     for number, items in enumerate(applied.slices(key, _ITEMS)):
         if number:
@@ -88,6 +92,6 @@ def digest_of_items(applied: Applied, key: bytes) -> Generator[None, None, bytes
 
 
 def _packed(field: bytes, value: Any) -> bytes:
-    """A field and its value, a member and its score, or a member with `True`."""
+    """Encodes a hash field and its value, a sorted set member and its score, or a set member and `True`."""
     encoded = value if type(value) is bytes else struct.pack("<d", value)
     return _LENGTH.pack(len(field)) + field + encoded

@@ -1,6 +1,6 @@
-"""What commands do to keys, for keyspace notifications and client-side caching.
+"""Records what commands do to keys, for keyspace notifications and client-side caching.
 
-Classes and names of events are those of Redis's `notify-keyspace-events`.
+Event classes and names are those of Redis's `notify-keyspace-events`.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ MISS: Final = 1 << 11
 NEW: Final = 1 << 14
 
 Event = tuple[int, bytes, bytes]
-"""Class, name of the event, key."""
+"""An event's class, its name and the key."""
 Observed = tuple[list[Event], dict[bytes, bytes], bool]
-"""`events`, `writers` and `flushed` of an `Observer`."""
+"""The `events`, `writers` and `flushed` attributes of an `Observer`."""
 
 
 class ObservedKeys(Protocol):
@@ -34,14 +34,16 @@ class ObservedKeys(Protocol):
 
 
 class Observer:
-    """Gathers what the commands of a run do to one shard's keys, and passes it on when their entry is applied.
+    """Collects the effects of a write transaction on a shard's keys, and publishes them when its entry is applied.
 
-    It is `Db.observer` while somebody wants to know.
+    `Db.observer` is set only while a client needs these events.
 
-    events   in order; only those whose class is in the mask `wanted`
-    writers  written keys, each with the mark of the client that wrote it; empty if unknown or more than one
-    flushed  whether the whole keyspace was emptied
-    writer   the mark of the client whose command is being run, or empty
+    Attributes:
+        wanted: the mask of event classes to collect.
+        events: the collected events, in order.
+        writers: each written key, with the tag of the client that wrote it; empty if that is unknown or ambiguous.
+        flushed: whether a database was flushed.
+        writer: the tag of the client whose command is being executed, or empty.
     """
 
     __slots__ = ("events", "flushed", "wanted", "writer", "writers")
@@ -51,11 +53,11 @@ class Observer:
         self.clear()
 
     def committed(self, term: int) -> None:
-        """An entry of `term` was applied: takes what was gathered, and clears."""
+        """Publishes and clears the collected effects, after an entry of `term` was applied."""
         raise NotImplementedError
 
     def missed(self, events: list[Event]) -> None:
-        """A read outside of any entry has not found keys."""
+        """Publishes the key-miss events of a read that was served without an entry."""
         raise NotImplementedError
 
     def clear(self) -> None:
@@ -65,13 +67,13 @@ class Observer:
         self.writer = b""
 
     def take(self) -> Observed:
-        """Removes and returns what was gathered."""
+        """Removes and returns the collected effects."""
         observed = self.events, self.writers, self.flushed
         self.clear()
         return observed
 
     def give(self, observed: Observed) -> None:
-        """The inverse of `take`."""
+        """Restores effects that `take` has returned."""
         self.events, self.writers, self.flushed = observed
 
     def event(self, kind: int, name: bytes, key: bytes) -> None:
@@ -79,7 +81,8 @@ class Observer:
             self.events.append((kind, name, key))
 
     def writing(self, db: ObservedKeys, key: bytes, *, puts: bool) -> None:
-        """`key` is about to get a value (`puts`) or to go."""
+        """Called before `key` is written. `puts` is true if it gets a value, and false if it is deleted or only its
+        expiry changes."""
         writer = self.writer
         if self.writers.setdefault(key, writer) != writer:
             self.writers[key] = b""
@@ -91,7 +94,7 @@ class Observer:
                 self.event(NEW, b"new", key)
 
     def putting(self, db: ObservedKeys, keys: Iterable[bytes]) -> None:
-        """Plain SETs, for which no function is called, are about to be applied."""
+        """Called before pre-encoded SETs of `keys`, which bypass the command function, are executed."""
         if not self.wanted:
             self.writers.update(dict.fromkeys(keys, b""))
             return
@@ -103,11 +106,11 @@ class Observer:
             self.event(STRING, b"set", key)
 
     def applying(self, keys: Iterable[bytes], *, flushed: bool) -> None:
-        """An entry that was run elsewhere writes `keys`."""
+        """Called when an entry that was executed on another node writes `keys`."""
         self.flushed = self.flushed or flushed
         self.writers.update(dict.fromkeys(keys, b""))
 
     def flushing(self) -> None:
-        """All keys are about to go."""
+        """Called before one or all databases are flushed."""
         self.flushed = True
         self.writers.clear()

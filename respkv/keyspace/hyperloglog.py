@@ -1,22 +1,25 @@
-"""HyperLogLog: about how many different elements were added to a string of at most 12 KiB, in Redis's format.
+"""HyperLogLog in Redis's format: estimates the number of distinct elements in a string of about 12 KiB.
 
-An element's hash chooses one of 16,384 registers. Each keeps the longest run of zeros, plus one, that its elements had
-in the rest of their hashes. The estimate is that of Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog
-sketches", section 4 (arXiv:1702.01284).
+An element's hash selects one of 16,384 registers. Each register holds the longest run of zeros, plus one, seen in the
+remaining bits of its elements' hashes. The estimator is from Otmar Ertl, "New cardinality estimation algorithms for
+HyperLogLog sketches", section 4 (arXiv:1702.01284).
 
-    bytes    value
-    -------  -----------------------------------------------------------------------------------------
-    0-3      HYLL
-    4        0: dense, 1: sparse
-    5-7      not used
-    8-15     the estimate, little-endian; the highest bit is set while it is to be made anew
-    16-      dense: the registers, of 6 bits each, from the lowest bit of each byte on
-             sparse: runs of equal registers
-                 00xxxxxx           x + 1 registers that are 0
-                 01xxxxxx yyyyyyyy  xy + 1 registers that are 0
-                 1vvvvvxx           x + 1 registers that are v + 1
+| bytes | contents                                                                       |
+| ----- | ------------------------------------------------------------------------------ |
+| 0-3   | `HYLL`                                                                         |
+| 4     | 0 for dense, 1 for sparse                                                      |
+| 5-7   | unused                                                                         |
+| 8-15  | the cached estimate, little endian; the highest bit is set if it is stale      |
+| 16-   | dense: 6-bit registers, starting at the lowest bit of each byte; sparse: runs  |
 
-What is called `registers` here are `bytes` with one for each: so they are compared and counted without a loop.
+| sparse run          | meaning                          |
+| ------------------- | -------------------------------- |
+| `00xxxxxx`          | x + 1 registers that are 0       |
+| `01xxxxxx yyyyyyyy` | xy + 1 registers that are 0      |
+| `1vvvvvxx`          | x + 1 registers that are v + 1   |
+
+In this module, `registers` is a `bytes` object with one byte per register, so that registers can be compared and
+counted without a Python loop.
 """
 
 from __future__ import annotations
@@ -34,15 +37,15 @@ REGISTERS: Final = 1 << 14
 HEADER_BYTES: Final = 16
 DENSE_BYTES: Final = HEADER_BYTES + REGISTERS * 6 // 8
 BYTES_MAX: Final = HEADER_BYTES + 2 * REGISTERS
-"""None is longer: each run of a sparse one has a register."""
+"""The maximum length of a valid value: each sparse run has at most two bytes and at least one register."""
 EMPTY: Final = b"HYLL\1\0\0\0" + bytes(7) + b"\x80" + b"\x7f\xff"
 
 _SEED: Final = 0xADC83B19
 _FACTOR: Final = 0xC6A4A7935BD1E995
 _MASK: Final = (1 << 64) - 1
-_HASH_BITS: Final = 50  # of 64: the others choose the register
+_HASH_BITS: Final = 50  # the other 14 bits select the register
 _ALPHA: Final = 0.721347520444481703680  # 0.5 / ln(2)
-_STALE: Final = 0x80  # of the last byte of the estimate
+_STALE: Final = 0x80  # a flag in the last byte of the cached estimate
 
 _LAST: Final = HEADER_BYTES - 1
 
@@ -52,16 +55,16 @@ _RUNS: Final = [
     *(b"" for _ in range(64)),
     *(bytes((value,)) * count for value in range(1, 33) for count in range(1, 5)),
 ]
-"""The registers of each byte that is a run."""
+"""For each one-byte sparse run, the registers that it stands for."""
 _SPANS: Final = bytes(map(len, _RUNS))
 _SPARSE_REGISTER_MAX: Final = 32
 _SHORT_ZEROS_MAX: Final = 64
 _EQUAL_MAX: Final = 4
-_RUNS_LOOKED_AT: Final = 5
+_MERGE_SCAN_RUNS: Final = 5
 
 
 class Corrupted(Exception):
-    """The registers are not those of a HyperLogLog."""
+    """The value does not encode valid HyperLogLog registers."""
 
 
 def murmur64(data: bytes) -> int:
@@ -79,29 +82,29 @@ def murmur64(data: bytes) -> int:
 
 
 def place(element: bytes) -> tuple[int, int]:
-    """The register of an element, and what it is at least with it."""
+    """Hashes an element to a register number and the minimum value of that register."""
     found = murmur64(element)
     rest = found >> 14 | 1 << _HASH_BITS
     return found & REGISTERS - 1, (rest & -rest).bit_length()
 
 
-# --- both forms ---
+# --- dense and sparse encodings ---
 
 
 class Dense:
-    """All registers, to be changed. `changed`: at these places one or two bytes are others than before."""
+    """A mutable dense HyperLogLog. `changed` holds the offsets at which one or two bytes of `data` were modified."""
 
     def __init__(self, value: bytes) -> None:
         self.data = bytearray(value)
         self.changed: set[int] = set()
 
-    def forget_estimate(self) -> None:
+    def invalidate_estimate(self) -> None:
         if not self.data[_LAST] & _STALE:
             self.data[_LAST] |= _STALE
             self.changed.add(_LAST)
 
-    def raise_to(self, register: int, least: int) -> None:
-        """Lets a register be no less."""
+    def set_at_least(self, register: int, least: int) -> None:
+        """Increases a register to `least` if it is lower."""
         at, shift = divmod(register * 6, 8)
         at += HEADER_BYTES
         pair = int.from_bytes(self.data[at : at + 2], "little")
@@ -109,12 +112,15 @@ class Dense:
         if missing > 0:
             self.data[at : at + 2] = (pair + (missing << shift)).to_bytes(min(2, DENSE_BYTES - at), "little")
             self.changed.add(at)
-            self.forget_estimate()
+            self.invalidate_estimate()
 
 
 class Sparse:
-    """Runs of registers, to be changed. `ends`: for each byte how many registers there are up to its end, the first of
-    two having none. `changed`: the registers that are others than before."""
+    """A mutable sparse HyperLogLog.
+
+    `ends` holds, for each byte of `data`, the number of registers encoded up to and including it; the first byte of a
+    two-byte run adds none. `changed` holds the numbers of the modified registers.
+    """
 
     def __init__(self, value: bytes, bytes_max: int) -> None:
         spans: list[int] = []
@@ -125,11 +131,12 @@ class Sparse:
         self.bytes_max = bytes_max
         self.changed: set[int] = set()
 
-    def forget_estimate(self) -> None:
+    def invalidate_estimate(self) -> None:
         self.data[_LAST] |= _STALE
 
-    def raise_to(self, register: int, least: int) -> bool:
-        """Lets a register be no less. False if only a dense one can have that. Raises Corrupted."""
+    def set_at_least(self, register: int, least: int) -> bool:
+        """Increases a register to `least` if it is lower. Returns False if that needs the dense encoding. Raises
+        Corrupted."""
         ends = self.ends
         last = bisect_right(ends, register)
         if last == len(ends):
@@ -149,16 +156,17 @@ class Sparse:
         self.data[first : last + 1] = data
         ends[first : last + 1] = new_ends
         self.changed.add(register)
-        self.forget_estimate()
+        self.invalidate_estimate()
         self._join(first)
         return True
 
     def _join(self, at: int) -> None:
-        """Makes one of neighbours that are equal, as far as Redis looks for them from the run before `at` on."""
+        """Merges adjacent equal runs. Like Redis, it examines only a few runs, starting with the one before offset
+        `at`."""
         data, ends = self.data, self.ends
         if at > HEADER_BYTES:
             at -= 2 if ends[at - 2] == ends[at - 3] else 1
-        for _ in range(_RUNS_LOOKED_AT):
+        for _ in range(_MERGE_SCAN_RUNS):
             if at + 1 >= len(data):
                 return
             one, other = data[at], data[at + 1]
@@ -171,12 +179,12 @@ class Sparse:
 
 
 def _long_zeros(run: bytes) -> int:
-    """How many there are."""
+    """The number of registers in a two-byte run of zeros."""
     return (int.from_bytes(run, "big") & 0x3FFF) + 1
 
 
 def _encoded(start: int, runs: Iterable[tuple[int, int]]) -> tuple[bytearray, list[int]]:
-    """Runs of so many equal registers each, and their `ends`, from register `start` on."""
+    """Encodes `(value, count)` runs that begin at register `start`. Returns their bytes and their `Sparse.ends`."""
     data, ends = bytearray(), []
     for value, count in runs:
         if not count:
@@ -194,7 +202,7 @@ def _encoded(start: int, runs: Iterable[tuple[int, int]]) -> tuple[bytearray, li
 
 
 def _sparse_registers(value: bytes) -> bytes:
-    """Raises Corrupted."""
+    """Decodes the registers of a sparse value. Raises Corrupted."""
     parts, missing = [], REGISTERS
     for at, part in enumerate(_LONG_ZEROS.split(value[HEADER_BYTES:])):
         registers = bytes(_long_zeros(part)) if at % 2 else b"".join(map(_RUNS.__getitem__, part))
@@ -208,7 +216,7 @@ def _sparse_registers(value: bytes) -> bytes:
 
 
 def text(value: bytes) -> str:
-    """The runs of a sparse one as PFDEBUG DECODE writes them."""
+    """The runs of a sparse value in the format of PFDEBUG DECODE."""
     words = []
     for at, part in enumerate(_LONG_ZEROS.split(value[HEADER_BYTES:])):
         if at % 2:
@@ -222,13 +230,14 @@ def is_dense(value: bytes) -> bool:
     return value[4] == 0
 
 
-def raised(value: bytes, places: Iterable[tuple[int, int]], sparse_bytes_max: int) -> Dense | Sparse:
-    """`value` with registers that are no less than `places` say. Raises Corrupted."""
+def raised(value: bytes, updates: Iterable[tuple[int, int]], sparse_bytes_max: int) -> Dense | Sparse:
+    """Returns `value` with each `(register, least)` update applied, converted to dense if necessary. Raises
+    Corrupted."""
     found = Dense(value) if is_dense(value) else Sparse(value, sparse_bytes_max)
-    for register, least in places:
-        if found.raise_to(register, least) is False:
+    for register, least in updates:
+        if found.set_at_least(register, least) is False:
             found = Dense(dense(bytes(found.data)))
-            found.raise_to(register, least)
+            found.set_at_least(register, least)
     return found
 
 
@@ -236,7 +245,7 @@ def raised(value: bytes, places: Iterable[tuple[int, int]], sparse_bytes_max: in
 
 
 def _shifted(by: int) -> bytes:
-    """For `bytes.translate`: to the left, or to the right if it is negative; 6 or 8 bits remain."""
+    """A `bytes.translate` table that shifts each byte left by `by` bits, or right if `by` is negative."""
     return bytes((byte << by if by > 0 else byte >> -by) & 0xFF for byte in range(256))
 
 
@@ -244,68 +253,69 @@ _LOWEST: Final = bytes(byte & 63 for byte in range(256))
 _SHIFTED: Final = {by: _shifted(by) for by in (-6, -4, -2, 2, 4, 6)}
 
 
-def _either(one: bytes, other: bytes) -> bytes:
-    """Bit by bit."""
+def _bitwise_or(one: bytes, other: bytes) -> bytes:
+    """The bitwise OR of two strings of equal length."""
     return (int.from_bytes(one, "little") | int.from_bytes(other, "little")).to_bytes(len(one), "little")
 
 
 def registers_of(value: bytes) -> bytes:
-    """Raises Corrupted."""
+    """Decodes a dense or sparse value to one byte per register. Raises Corrupted."""
     if not is_dense(value):
         return _sparse_registers(value)
     low, middle, high = (value[HEADER_BYTES + at :: 3] for at in range(3))
     found = bytearray(REGISTERS)
     found[0::4] = low.translate(_LOWEST)
-    found[1::4] = _either(low.translate(_SHIFTED[-6]), middle.translate(_SHIFTED[2])).translate(_LOWEST)
-    found[2::4] = _either(middle.translate(_SHIFTED[-4]), high.translate(_SHIFTED[4])).translate(_LOWEST)
+    found[1::4] = _bitwise_or(low.translate(_SHIFTED[-6]), middle.translate(_SHIFTED[2])).translate(_LOWEST)
+    found[2::4] = _bitwise_or(middle.translate(_SHIFTED[-4]), high.translate(_SHIFTED[4])).translate(_LOWEST)
     found[3::4] = high.translate(_SHIFTED[-2])
     return bytes(found)
 
 
 def dense(value: bytes) -> bytes:
-    """The dense form. Raises Corrupted."""
+    """Converts a value to the dense encoding. Raises Corrupted."""
     return value if is_dense(value) else pack(value[:HEADER_BYTES], registers_of(value))
 
 
 def pack(header: bytes, registers: bytes) -> bytes:
-    """The dense form of these, with the rest of `header`."""
+    """Encodes `registers` as a dense value, keeping the other fields of `header`."""
     first, second, third, fourth = (registers[at::4] for at in range(4))
     found = bytearray(DENSE_BYTES)
     found[:HEADER_BYTES] = header
     found[4] = 0
-    found[HEADER_BYTES + 0 :: 3] = _either(first, second.translate(_SHIFTED[6]))
-    found[HEADER_BYTES + 1 :: 3] = _either(second.translate(_SHIFTED[-2]), third.translate(_SHIFTED[4]))
-    found[HEADER_BYTES + 2 :: 3] = _either(third.translate(_SHIFTED[-4]), fourth.translate(_SHIFTED[2]))
+    found[HEADER_BYTES + 0 :: 3] = _bitwise_or(first, second.translate(_SHIFTED[6]))
+    found[HEADER_BYTES + 1 :: 3] = _bitwise_or(second.translate(_SHIFTED[-2]), third.translate(_SHIFTED[4]))
+    found[HEADER_BYTES + 2 :: 3] = _bitwise_or(third.translate(_SHIFTED[-4]), fourth.translate(_SHIFTED[2]))
     return bytes(found)
 
 
 _HIGHEST: Final = int.from_bytes(b"\x80" * REGISTERS, "little")
 
 
-def _greater(one: int, other: int) -> int:
-    """The greater of each two registers: the highest bit of a byte remains where `one` has it."""
+def _bytewise_max(one: int, other: int) -> int:
+    """The bytewise maximum of two register arrays held in integers. After the subtraction, the top bit of a byte is
+    still set where `one` is at least `other`."""
     wins = (one | _HIGHEST) - other & _HIGHEST
     mask = wins - (wins >> 7)
     return one & mask | other & ~mask
 
 
 def merged(value: bytes, others: Sequence[bytes], sparse_bytes_max: int) -> Dense | Sparse:
-    """`value` with all that was added to `others`. Raises Corrupted."""
+    """The union of `value` and `others`, as PFMERGE stores it. Raises Corrupted."""
     values = [value, *others]
     registers = union(map(registers_of, values))
     if any(map(is_dense, values)):
         found: Dense | Sparse = Dense(pack(value[:HEADER_BYTES], registers))
     else:
-        places = ((register, least) for register, least in enumerate(registers) if least)
-        found = raised(value, places, sparse_bytes_max)
-    found.forget_estimate()
+        updates = ((register, least) for register, least in enumerate(registers) if least)
+        found = raised(value, updates, sparse_bytes_max)
+    found.invalidate_estimate()
     return found
 
 
 def union(several: Iterable[bytes]) -> bytes:
-    """The registers of all that was added to any."""
+    """The registers of the union of several HyperLogLogs."""
     numbers = (int.from_bytes(registers, "little") for registers in several)
-    return reduce(_greater, numbers, 0).to_bytes(REGISTERS, "little")
+    return reduce(_bytewise_max, numbers, 0).to_bytes(REGISTERS, "little")
 
 
 # --- estimates ---
@@ -336,7 +346,7 @@ def _tau(x: float) -> float:
 
 
 def estimate(registers: bytes) -> int:
-    """About how many different elements were added. Raises Corrupted."""
+    """Estimates the number of distinct elements. Raises Corrupted."""
     counts = []
     for value in range(_HASH_BITS + 2):
         others = registers.translate(None, bytes((value,))) if value in registers else registers
@@ -352,5 +362,5 @@ def estimate(registers: bytes) -> int:
 
 
 def kept_estimate(value: bytes) -> int | None:
-    """None if registers have changed since."""
+    """The estimate cached in the header; None if it is stale."""
     return None if value[_LAST] & _STALE else int.from_bytes(value[8:HEADER_BYTES], "little")

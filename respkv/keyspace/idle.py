@@ -1,11 +1,10 @@
-"""How long keys have been idle, for OBJECT IDLETIME and eviction, at no cost to reads and writes.
+"""Estimates how long keys have been idle, for OBJECT IDLETIME and eviction, at no cost to reads and writes.
 
-The place of a record tells when it was written: `observe` marks how long the newest data file is at what time. For a
-file without marks, from before the start or merged, only the time of its last write is known. So an idle time may be
-too short, never too long.
+The storage engine estimates when each key was last written (`Engine.written_ms`). An idle time may be too short, but
+never too long.
 
-TOUCH and RESTORE IDLETIME are noted by key, up to `_NOTES_MAX`. Unlike in Redis, other reads do not count, and replicas
-may differ.
+TOUCH and RESTORE IDLETIME are recorded per key, for up to `_NOTES_MAX` keys. Unlike in Redis, other reads do not reset
+the idle time, and replicas may disagree.
 """
 
 from __future__ import annotations
@@ -20,18 +19,18 @@ _MARK_EVERY_MS: Final = 1000
 
 
 class IdleTimes:
-    """For the keys of one `Bitcask`. Times are Unix times in milliseconds."""
+    """The last-use times of one shard's keys, in milliseconds of shard time."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._notes: dict[bytes, tuple[int, int]] = {}  # key to when it was used, and when that was noted
+        self._notes: dict[bytes, tuple[int, int]] = {}  # key -> time of use, time of recording
 
     def observe(self) -> None:
-        """To be called about once a second."""
+        """Lets the engine record the current time. Call this about once a second."""
         self._engine.mark_time()
 
     def note(self, key: bytes, used_ms: int, now_ms: int) -> None:
-        """`key` was last used at `used_ms`, as of now."""
+        """Records at time `now_ms` that `key` was last used at `used_ms`."""
         notes = self._notes
         if len(notes) >= _NOTES_MAX:
             for old in list(notes)[: _NOTES_MAX // 2]:
@@ -40,7 +39,7 @@ class IdleTimes:
         notes[key] = (used_ms, now_ms)
 
     def forget(self, keys: Iterable[bytes]) -> None:
-        """`keys` were written or are gone."""
+        """Drops the recorded uses of `keys`, which were written or deleted."""
         if self._notes:
             for key in keys:
                 self._notes.pop(key, None)
@@ -49,9 +48,11 @@ class IdleTimes:
         self._notes.clear()
 
     def used_ms(self, key: bytes) -> int:
+        """When `key`, which must be stored, was last written or recorded as used."""
         return self.used_ms_of([key])[0]
 
     def used_ms_of(self, keys: list[bytes]) -> list[int]:
+        """The `used_ms` of each of `keys`. This is faster than one call per key."""
         written = self._engine.written_ms(keys)
         return list(map(self._with_note, keys, written)) if self._notes else written
 

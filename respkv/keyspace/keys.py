@@ -1,4 +1,4 @@
-"""`Keys`: which keys one database of a shard has. Within a run that is what the run leaves."""
+"""`Keys`: counts, lists and samples the keys of one database of a shard, including an open transaction's changes."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from respkv.keyspace.view import ReadView
 _RANDOM_TRIES_MAX: Final = 100
 _EXPIRIES_SAMPLED: Final = 5000
 _KEYS_COUNTED = 50_000
-_BUCKETS_TOGETHER: Final = 16
+_BUCKETS_PER_CHECK: Final = 16
 
 
 class Keys:
-    """Those of database `number`, as clients write them. Expired ones are not among them."""
+    """The live keys of database `number`, under the names that clients use."""
 
     def __init__(self, db: ReadView, number: int) -> None:
         self._db = db
         self._buckets = buckets_of(number)
         self._prefix = prefix_of(number)
-        self._slots_each = SLOTS // len(self._buckets)
+        self._slots_per_bucket = SLOTS // len(self._buckets)
 
     def __len__(self) -> int:
         db = self._db
@@ -34,33 +34,34 @@ class Keys:
 
     def __iter__(self) -> Iterator[bytes]:
         for _, keys in self._by_bucket(0):
-            yield from self._shown(keys)
+            yield from self._without_prefix(keys)
 
     def in_slot(self, slot: int) -> list[bytes]:
-        at = slot // self._slots_each
+        at = slot // self._slots_per_bucket
         keys = next((keys for number, keys in self._by_bucket(at) if number == at), ())
-        return [key for key in self._shown(keys) if self._slots_each == 1 or slot_of(key) == slot]
+        return [key for key in self._without_prefix(keys) if self._slots_per_bucket == 1 or slot_of(key) == slot]
 
     def by_slot(self) -> Counter[int]:
-        """How many there are in each slot."""
-        if self._slots_each == 1:
+        """The number of keys in each slot."""
+        if self._slots_per_bucket == 1:
             return Counter({number: len(keys) for number, keys in self._by_bucket(0)})
         return Counter(map(slot_of, self))
 
     def scan(self, cursor: int, count: int) -> tuple[int, list[bytes]]:
-        """The next cursor (0 at the end), and the keys of whole slots from slot `cursor` on, `count` or more.
+        """Returns the next cursor (0 at the end) and the keys of whole slots, from slot `cursor` on, until there are at
+        least `count`.
 
-        A key that is there from the first to the last call is returned exactly once, whatever replicas are asked.
+        A key that exists from the first to the last call is returned exactly once, whichever replicas serve the calls.
         """
         found: list[bytes] = []
-        for number, keys in self._by_bucket(-(-cursor // self._slots_each)):
+        for number, keys in self._by_bucket(-(-cursor // self._slots_per_bucket)):
             found += keys
             if len(found) >= count:
-                return (number + 1) * self._slots_each % SLOTS, self._shown(found)
-        return 0, self._shown(found)
+                return (number + 1) * self._slots_per_bucket % SLOTS, self._without_prefix(found)
+        return 0, self._without_prefix(found)
 
     def random(self, rng: random.Random) -> bytes | None:
-        """One of them, each equally likely; None if there is none."""
+        """A uniformly random key; None if the database is empty."""
         db = self._db
         applied, changes = db.engine.key_count(self._buckets), {} if db.batch is None else db.batch.changes
         is_cleared = db.batch is not None and bool(db.batch.cleared)
@@ -76,11 +77,11 @@ class Keys:
                 is_candidate = db.engine.bucket_of(key) in self._buckets
             if is_candidate and db.exists(key):
                 return key[len(self._prefix) :]
-        left = list(self)  # nearly all have expired, or are gone
+        left = list(self)  # nearly all keys have expired or were deleted
         return rng.choice(left) if left else None
 
     def expiry_figures(self) -> tuple[int, int]:
-        """For INFO keyspace: how many of them have an expiry, and the average time to live of a sample in ms.
+        """For INFO keyspace: the number of keys with an expiry, and the average time to live of a sample in ms.
 
         The count is exact if this database, or all others together, have at most `_KEYS_COUNTED` keys in the shard.
         Otherwise it is extrapolated from that many keys.
@@ -101,7 +102,7 @@ class Keys:
         return max(0, count), sum(left_ms) // max(1, len(left_ms))
 
     def _expiring(self, databases: list[range]) -> Iterator[bytes]:
-        """The keys with an expiry among the first `_KEYS_COUNTED` of `buckets`."""
+        """The keys with an expiry among the first `_KEYS_COUNTED` keys in the given ranges of buckets."""
         engine = self._db.engine
         scanned = (keys for buckets in databases for _, keys in engine.scan(buckets))
         return engine.expiring(islice(chain.from_iterable(scanned), _KEYS_COUNTED))
@@ -111,19 +112,19 @@ class Keys:
         return len(list(self._expiring(databases))) * max(total, _KEYS_COUNTED) // _KEYS_COUNTED
 
     def _own(self, stored: Iterable[bytes]) -> list[bytes]:
-        """Those of this database among stored keys of clients."""
+        """Selects the stored keys that belong to this database."""
         prefix = self._prefix
         if prefix:
             return [key for key in stored if key.startswith(prefix)]
         return [key for key in stored if not key.startswith(RESERVED)]
 
-    def _shown(self, stored: Iterable[bytes]) -> list[bytes]:
-        """What clients call these keys."""
+    def _without_prefix(self, stored: Iterable[bytes]) -> list[bytes]:
+        """Strips the database prefix from stored keys."""
         start = len(self._prefix)
         return [key[start:] for key in stored] if start else list(stored)
 
     def _expired(self) -> set[bytes]:
-        """The stored keys that have expired and still have a record."""
+        """The stored keys that have expired but still have a record."""
         db = self._db
         due = self._own(db.deadlines.due_keys(db.now_ms))
         if due and db.batch is not None:
@@ -132,11 +133,11 @@ class Keys:
         return set(due)
 
     def _by_bucket(self, first: int) -> Iterator[tuple[int, Collection[bytes]]]:
-        """(number, stored keys) for those of its buckets that hold records, from number `first` on."""
+        """Yields the relative number and the live stored keys of each bucket that holds records, from `first` on."""
         expired = self._expired()
         check = self._db.suspender.check
         for number, keys in self._records(self._buckets[first:]):
-            if number % _BUCKETS_TOGETHER == 0:
+            if number % _BUCKETS_PER_CHECK == 0:
                 check()
             yield number - self._buckets.start, ([key for key in keys if key not in expired] if expired else keys)
 

@@ -1,4 +1,4 @@
-"""MEMORY USAGE: what a key takes in the data files, and in memory what the keydir has of it."""
+"""MEMORY USAGE: the disk space of a key's records plus the memory of its index entries."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from respkv.storage.record import OVERHEAD_BYTES
 
 
 def memory_usage(db: ReadView, key: bytes, collection: Collection | None, samples: int) -> int:
-    """Bytes; 0 if there is no such live key. Of a large collection about `samples` parts are looked at; 0: all."""
+    """The size of the live key `key` in bytes. `collection` is its value, or None for a string.
+
+    The size of a large collection is extrapolated from about `samples` pages; 0 means all pages.
+    """
     if collection is None:
         return db.engine.key_index_bytes(key) + OVERHEAD_BYTES + len(key) + (db.string_length(key) or 0)
     root = collection.root
@@ -20,7 +23,7 @@ def memory_usage(db: ReadView, key: bytes, collection: Collection | None, sample
     if isinstance(root, Root):
         for order, top in enumerate(root.tops):
             items = part_bytes = 0
-            for node, at in _places(collection, root, order, samples):
+            for node, at in _sample_leaves(collection, root, order, samples):
                 part = part_key(root.family, node.numbers[at])
                 items += node.counts[at]
                 part_bytes += db.engine.key_index_bytes(part) + db.engine.stored_bytes(part)
@@ -28,12 +31,12 @@ def memory_usage(db: ReadView, key: bytes, collection: Collection | None, sample
     return usage
 
 
-def _places(collection: Collection, root: Root, order: int, samples: int) -> Iterator[tuple[Node, int]]:
-    """Where the pages with the items hang, evenly spread."""
-    count = root.tops[order].items  # of a stream that of entries, or of groups with what they wait for
+def _sample_leaves(collection: Collection, root: Root, order: int, samples: int) -> Iterator[tuple[Node, int]]:
+    """Yields about `samples` evenly spaced leaf pages, each as its parent node and its index there."""
+    count = root.tops[order].items  # for a stream: entries, or the rows of its groups
     position, step = 0, count // samples if samples else 0
     while position < count:
-        path, offset = collection.way_to(root, order, position)
+        path, offset = collection.path_to(root, order, position)
         node, at = path[-1]
         yield node, at
         position += max(step, node.counts[at] - offset)

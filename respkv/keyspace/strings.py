@@ -1,7 +1,7 @@
-"""What a replica remembers of strings that were changed in place, until anything else writes the key.
+"""In-memory state that a replica keeps about strings that were modified in place.
 
-Each is kept with where the key's records lie: any other write moves those, but for another expiry, and so does a
-merge.
+Each item is validated against the key's `Engine.value_stamp`. Any other write to the key invalidates it, except a
+change of expiry, and so does a merge.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ HELD_BYTES_MAX: Final = 128 << 20
 _RAW_MAX: Final = 10_000
 
 
-class HeldStrings:
-    """Long strings in memory, up to `HELD_BYTES_MAX`: so SETBIT need not read all of one from disk."""
+class LargeStringCache:
+    """Caches large strings, up to `HELD_BYTES_MAX` in total, so that SETBIT need not read a whole string from disk."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -24,7 +24,7 @@ class HeldStrings:
         self._bytes = 0
 
     def take(self, key: bytes) -> bytearray | None:
-        """Removes and returns the string that is stored under `key`, if it is here."""
+        """Removes and returns the cached value of `key`; None if it is not cached or is out of date."""
         if key not in self._strings:
             return None
         stamp, string = self._strings.pop(key)
@@ -32,7 +32,7 @@ class HeldStrings:
         return string if stamp == self._engine.value_stamp(key) else None
 
     def hold(self, key: bytes, string: bytearray) -> None:
-        """`string` is what is stored under `key`."""
+        """Caches `string`, which must be the applied value of `key`, and evicts the oldest strings if necessary."""
         if len(string) > HELD_BYTES_MAX:
             return
         self.take(key)
@@ -43,21 +43,19 @@ class HeldStrings:
 
 
 class RawStrings:
-    """The keys of strings whose OBJECT ENCODING is `raw` although they are short, as in Redis after APPEND, SETRANGE,
-    SETBIT, BITFIELD or BITOP. Others follow from the value (`respkv.commands.keys.introspect`)."""
+    """Tracks the short strings whose OBJECT ENCODING is `raw`, as in Redis after APPEND, SETRANGE, SETBIT, BITFIELD or
+    BITOP. The encoding of other strings follows from their value."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._entries: dict[
-            bytes, Container[int]
-        ] = {}  # where the records of the entry lie that has stored each of them
+        self._entries: dict[bytes, Container[int]] = {}  # key -> the stamps of the entry that stored it
 
     def note(self, keys: Iterable[bytes]) -> None:
-        """Such strings have just been stored under `keys`, by an entry whose records take so many bytes."""
+        """Records that the entry just applied has stored raw strings under `keys`."""
         entries = self._entries
         entries.update(dict.fromkeys(keys, self._engine.appended_stamps()))
         if len(entries) > _RAW_MAX:
-            for old in list(entries)[: -_RAW_MAX // 2]:  # many at once: each search for the oldest takes long
+            for old in list(entries)[: -_RAW_MAX // 2]:  # in bulk, because finding a dict's oldest key is slow
                 del entries[old]
 
     def __contains__(self, key: bytes) -> bool:

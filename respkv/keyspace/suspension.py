@@ -1,8 +1,8 @@
-"""Commands that take long are suspended now and then, and the event loop goes on with others.
+"""Suspends slow commands periodically, so that the event loop can serve other clients.
 
-What may take long calls `Suspender.check` for each piece of its work. In a run of commands that comes back when the run
-is resumed, in a later turn of the loop. Reads outside of a run cannot be suspended, because the state would change
-meanwhile. They end with `TooLong`, and are to be repeated in a run.
+Code that may be slow calls `Suspender.check` for each chunk of its work. The commands of a log entry are executed in a
+greenlet: there, `check` suspends the execution until a later loop iteration. A read outside an entry cannot be
+suspended, because the state would change meanwhile. It is aborted with `TooLong` and has to be repeated in an entry.
 """
 
 from __future__ import annotations
@@ -18,42 +18,43 @@ from greenlet import greenlet
 from respkv.keyspace.values import InDoubt
 
 SLICE_S: Final = 0.005
-"""A run is suspended after so long."""
+"""An execution is suspended after this many seconds."""
 READ_S: Final = 0.01
 _TOGETHER: Final = 2000
 _NEVER: Final = float("inf")
-_FROM_NOW_ON: Final = float("-inf")
+_START_AT_FIRST_CHECK: Final = float("-inf")
 
 T = TypeVar("T")
 U = TypeVar("U")
 Check = Callable[[], None]
-"""`Suspender.check`."""
+"""The type of `Suspender.check`."""
 
 
 class TooLong(InDoubt):
-    """A read takes longer than it may outside of a run."""
+    """A read outside a log entry has exceeded `READ_S`."""
 
 
 class Abandoned(BaseException):
-    """Raised in a run that is to go no further."""
+    """Raised inside a suspended execution to abort it."""
 
 
 class Suspender:
-    """Of the commands of one shard. `now` is a clock in seconds; with one that stands still nothing is suspended."""
+    """Suspends and resumes the executions of one shard. `now` is a clock in seconds; if it never advances, nothing is
+    suspended."""
 
     def __init__(self, now: Callable[[], float] = lambda: 0.0) -> None:
         self.now = now
-        self._until = _NEVER
-        self._run: greenlet | None = None  # the one that has begun and not ended
+        self._deadline = _NEVER
+        self._run: greenlet | None = None  # the execution in progress
 
     def check(self) -> None:
-        """Suspends the run if its time is over. Raises `TooLong` in a read whose time is over."""
-        if self._until == _NEVER:
+        """Suspends the execution if its time slice is over. In a read that is out of time, raises `TooLong`."""
+        if self._deadline == _NEVER:
             return
         now = self.now()
-        if self._until == _FROM_NOW_ON:
-            self._until = now + READ_S
-        elif now >= self._until:
+        if self._deadline == _START_AT_FIRST_CHECK:
+            self._deadline = now + READ_S
+        elif now >= self._deadline:
             self._suspend()
 
     def _suspend(self) -> None:
@@ -64,32 +65,32 @@ class Suspender:
     # --- reads
 
     def begin_read(self) -> None:
-        self._until = _FROM_NOW_ON
+        self._deadline = _START_AT_FIRST_CHECK
 
     def end_read(self) -> None:
-        self._until = _NEVER
+        self._deadline = _NEVER
 
-    # --- runs
+    # --- executions
 
     def begin(self, run: Callable[[], None]) -> bool:
-        """Calls `run`, and returns whether it has come to its end. If not, `resume` goes on with it."""
+        """Starts executing `run` and returns whether it has finished. If not, call `resume` to continue it."""
         self._run = greenlet(run)
         return self.resume()
 
     def resume(self) -> bool:
-        """Goes on with the run that is suspended, and returns the same."""
+        """Continues the suspended execution and returns whether it has finished."""
         assert self._run is not None
-        self._until = self.now() + SLICE_S
+        self._deadline = self.now() + SLICE_S
         try:
             self._run.switch()
         finally:
-            self._until = _NEVER
+            self._deadline = _NEVER
             if self._run.dead:
                 self._run = None
         return self._run is None
 
     def abandon(self) -> None:
-        """Ends the run that is suspended."""
+        """Aborts the suspended execution, if there is one."""
         if self._run is not None:
             with suppress(Abandoned):
                 self._run.throw(Abandoned)
@@ -97,30 +98,32 @@ class Suspender:
 
 
 def in_pieces(items: Iterable[T], check: Check) -> Iterator[list[T]]:
-    """`items` some at a time, with a `check` behind each piece."""
+    """Yields `items` in chunks, and calls `check` after each chunk."""
     rest = iter(items)
-    while piece := list(islice(rest, _TOGETHER)):
-        yield piece
+    while chunk := list(islice(rest, _TOGETHER)):
+        yield chunk
         check()
 
 
 def mapped_in_pieces(function: Callable[[T], U], items: Iterable[T], check: Check) -> list[U]:
+    """Like `list(map(function, items))`, but calls `check` after each chunk."""
     found: list[U] = []
-    for piece in in_pieces(items, check):
-        found += map(function, piece)
+    for chunk in in_pieces(items, check):
+        found += map(function, chunk)
     return found
 
 
 def sorted_in_pieces(
     items: Sequence[Any], check: Check, key: Callable[[Any], Any] | None = None, *, descends: bool = False
 ) -> list[Any]:
-    """`sorted`, which cannot be suspended: so many are cut into ranges first, and these sorted one by one."""
+    """Like `sorted`, which cannot be suspended. A large input is partitioned into ranges that are sorted one by one,
+    with a `check` after each."""
     if len(items) <= 2 * _TOGETHER:
         return sorted(items, key=key, reverse=descends)
     bounds = sorted(_keys(items[:: _TOGETHER // 8], key))[::8]
     ranges: list[list[Any]] = [[] for _ in range(len(bounds) + 1)]
-    for piece in in_pieces(items, check):
-        for item, item_key in zip(piece, _keys(piece, key), strict=True):
+    for chunk in in_pieces(items, check):
+        for item, item_key in zip(chunk, _keys(chunk, key), strict=True):
             ranges[bisect_right(bounds, item_key)].append(item)
     if descends:
         ranges.reverse()

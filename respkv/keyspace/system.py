@@ -1,25 +1,29 @@
-"""Where a shard keeps what, by key: its `Bitcask` has one dict, a *bucket*, for each slot of database 0, and others
-behind them. Database 0 has clients' keys as they are; all else begins with `RESERVED`, as no client's key may, or is
-longer than those are.
+"""The key layout of a shard: how client keys and internal records map to stored keys and to the engine's buckets.
 
-| buckets                      | stored keys                                | what                            |
-| ---------------------------- | ------------------------------------------ | ------------------------------- |
-| 0 to 16383                   | as clients write them                      | database 0: a bucket is a slot  |
-| 16384                        | longer than clients' may be                | records of the system's own     |
-| 16385                        | `RESERVED`, 16, a collection's id, a number | parts of large collections      |
-| 16384                        | `RESERVED`, 17, a SHA-1                    | texts of scripts                |
-| 16386                        | `RESERVED`, 18, the stored key of a hash   | timers of hashes                |
-| 1024 for each other database | `RESERVED`, its number, a client's key     | 16 slots in each                |
+The keys of database 0 are stored unchanged, with one bucket per slot. Every other stored key either starts with
+`RESERVED` or is longer than `KEY_BYTES_MAX`. Clients may not use such keys.
 
-**Records of the system's own**, such as the users of the cluster, **parts of large collections**
-(`respkv.keyspace.collections.tree`) and **timers** are *hidden*: neither counted nor listed. A timer has nothing but an
-expiry: when the first field of a hash expires, or earlier. FLUSHALL leaves the system's own records, which change by
-compare-and-set on the version.
+| buckets                 | stored key                                  | contents                         |
+| ----------------------- | ------------------------------------------- | -------------------------------- |
+| 0 to 16383              | the client's key                            | database 0, one slot per bucket  |
+| 16384                   | a name, padded beyond `KEY_BYTES_MAX`       | system records                   |
+| 16385                   | `RESERVED`, 16, collection id, page number  | pages of large collections       |
+| 16384                   | `RESERVED`, 17, SHA-1                       | script sources                   |
+| 16386                   | `RESERVED`, 18, the stored key of a hash    | field-expiry timers              |
+| 16384                   | `RESERVED`, 19, library name                | function libraries               |
+| 1024 per other database | `RESERVED`, database number, client's key   | 16 slots per bucket              |
 
-| bytes | field   |                            |
+Buckets 16384 to 16386 are *hidden*: their keys are neither counted nor listed. The pages of a large collection are also
+called its *parts* (`respkv.keyspace.collections.tree`). A timer has no value, only an expiry, which is at or before the
+first expiry of a field of its hash.
+
+A *system record* holds cluster-wide state, such as the ACL users. It survives FLUSHALL and is updated by
+compare-and-set on its version:
+
+| bytes | field   | encoding                   |
 | ----- | ------- | -------------------------- |
 | 8     | version | u64, little endian, from 1 |
-|       | content |                            |
+| rest  | content |                            |
 """
 
 from __future__ import annotations
@@ -39,12 +43,12 @@ TIMERS_BUCKET: Final = SLOTS + 2
 HIDDEN: Final = range(RECORDS_BUCKET, TIMERS_BUCKET + 1)
 DATABASES_MAX: Final = 16
 _SLOTS_SHIFT: Final = 4
-_OTHER_BUCKETS: Final = SLOTS >> _SLOTS_SHIFT  # of a database that is not 0
+_OTHER_BUCKETS: Final = SLOTS >> _SLOTS_SHIFT  # per database other than 0
 BUCKETS: Final = HIDDEN.stop + (DATABASES_MAX - 1) * _OTHER_BUCKETS
 RESERVED: Final = b"\0{\xf1respkv"
-"""With a `{`, so that only keys with one need be looked at."""
+"""The prefix of internal keys. It contains `{`, so only keys that may have a hash tag need to be checked for it."""
 UNRESERVED: Final = b"\1"
-"""Keys from here on do not begin with `RESERVED`. Few others do not, either."""
+"""A key that sorts at or above this value cannot start with `RESERVED`. Most keys pass this cheap test."""
 _NAME_AT: Final = len(RESERVED) + 1
 _PARTS: Final = RESERVED + b"\x10"
 _SCRIPTS: Final = RESERVED + b"\x11"
@@ -63,7 +67,7 @@ class SystemRecord(NamedTuple):
 
 
 NONE: Final = SystemRecord(0, b"")
-"""A record that was never written."""
+"""Stands for a system record that was never written."""
 
 
 def system_key(name: bytes) -> bytes:
@@ -71,12 +75,12 @@ def system_key(name: bytes) -> bytes:
 
 
 def name_of(key: bytes) -> bytes:
-    """The inverse of `system_key`."""
+    """The name of the system record stored under `key`; the inverse of `system_key`."""
     return key.rstrip(b"\0")
 
 
 def check_keys(keys: Iterable[bytes]) -> None:
-    """Raises what forbids a client one of `keys`, whoever it is."""
+    """Raises RespError if one of `keys` is too long or reserved. This applies to every user."""
     for key in keys:
         if len(key) > KEY_BYTES_MAX:
             raise errors.key_too_long(KEY_BYTES_MAX)
@@ -85,18 +89,18 @@ def check_keys(keys: Iterable[bytes]) -> None:
 
 
 def part_key(family: bytes, number: int) -> bytes:
-    """Of a part of the collection with the id `family`."""
+    """The stored key of page `number` of the large collection whose id is `family`."""
     return b"%b%b%b" % (_PARTS, family, number.to_bytes(4, "big"))
 
 
 def part_of(key: bytes) -> tuple[bytes, int]:
-    """The inverse of `part_key`."""
+    """The collection id and page number in a stored key; the inverse of `part_key`."""
     end = len(_PARTS) + FAMILY_BYTES
     return key[len(_PARTS) : end], int.from_bytes(key[end:], "big")
 
 
 def is_name(key: bytes) -> bool:
-    """Whether this part, number 0, has the name of the collection's key."""
+    """Whether this is the stored key of part 0, which holds the key of its collection."""
     return key.endswith(_FIRST)
 
 
@@ -109,22 +113,22 @@ def library_key(name: bytes) -> bytes:
 
 
 def timer_key(key: bytes) -> bytes:
-    """Of the timer of the hash under the stored key `key`."""
+    """The stored key of the timer of the hash whose stored key is `key`."""
     return _TIMERS + key
 
 
 def timed_key(key: bytes) -> bytes | None:
-    """The inverse of `timer_key`; None for another key."""
+    """The stored key of the hash to which the timer `key` belongs; None if `key` is not a timer."""
     return key[len(_TIMERS) :] if key.startswith(_TIMERS) else None
 
 
 def prefix_of(database: int) -> bytes:
-    """What the keys of a database are stored behind."""
+    """The prefix of the stored keys of a database."""
     return RESERVED + bytes((database,)) if database else b""
 
 
 def client_key(key: bytes) -> tuple[int, bytes]:
-    """The database of a stored key, and what clients call it there; -1 for what is no client's."""
+    """Splits a stored key into its database number and the client's key. The number is -1 for an internal key."""
     if not key.startswith(RESERVED):
         return (0, key) if len(key) <= KEY_BYTES_MAX else (-1, key)
     database = int.from_bytes(key[len(RESERVED) : _NAME_AT])
@@ -145,7 +149,7 @@ _HIDDEN_BUCKETS: Final = {_PARTS: PARTS_BUCKET, _SCRIPTS: RECORDS_BUCKET, _TIMER
 
 
 def bucket_of(key: bytes) -> int:
-    """The bucket of any key. `slot_of` is written out here, as this is called for each key when a log is opened."""
+    """The bucket of a stored key. `slot_of` is inlined, because this is called for every key when a shard is opened."""
     if OPEN in key:
         if not key.startswith(RESERVED):
             return slot_of(key)
@@ -172,7 +176,7 @@ LAYOUT: Final[Layout] = {
     "hidden": HIDDEN,
     "groups": [buckets_of(database) for database in range(DATABASES_MAX)],
 }
-"""How a shard's `Bitcask` is opened."""
+"""The arguments with which a shard's storage engine is opened."""
 
 
 def pack(record: SystemRecord) -> bytes:

@@ -1,10 +1,10 @@
-"""How recently, or how often, keys were used, for eviction; kept only while `maxmemory-policy` asks for it.
+"""Tracks how recently or how often keys are used. The data is kept only while `maxmemory-policy` needs it.
 
-`Recency` knows when keys were last read; `respkv.keyspace.idle` knows of writes. `Frequency` counts reads and writes as
-Redis does (`lfu.c`): a logarithmic counter of eight bits that loses one for each `lfu-decay-time` minutes without use.
+`Recency` records reads; write times come from `respkv.keyspace.idle`. `Frequency` counts reads and writes like Redis's
+LFU: a logarithmic 8-bit counter that is decremented for every `lfu-decay-time` minutes without use.
 
-Both keep two generations of `GENERATION_MAX` keys; others count as unused. Only a shard's leader has them, and a new
-leader begins without.
+Both keep two generations of up to `GENERATION_MAX` keys, and treat other keys as unused. Only a shard's leader tracks
+usage, and a new leader starts with no data.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ _MINUTE_MS: Final = 60_000
 
 
 class Usage:
-    """What both have in common: an int for each key that was used, in two generations."""
+    """The base of `Recency` and `Frequency`: one integer per recently used key, in two generations."""
 
     lfu = False
 
     def __init__(self) -> None:
         self.now_ms = 0
-        """Unix time in milliseconds. The owner sets it now and then."""
+        """The current time in milliseconds. The owner updates it periodically."""
         self._new: dict[bytes, int] = {}
         self._old: dict[bytes, int] = {}
 
     def __bool__(self) -> bool:
-        """Whether anything is known."""
+        """Whether any use has been recorded."""
         return bool(self._new or self._old)
 
     def note(self, key: bytes) -> None:
-        """`key` is used now."""
+        """Records a use of `key` at `now_ms`."""
         raise NotImplementedError
 
     def note_all(self, keys: Iterable[bytes]) -> None:
@@ -44,7 +44,8 @@ class Usage:
             self.note(key)
 
     def noting(self, get: Callable[[int, bytes], Any]) -> Callable[[int, bytes], Any]:
-        """`get(slot, key)` that also notes the key, unless the result is False: then another function will."""
+        """Wraps `get(slot, key)` so that it records each use. A result of False is not recorded, because the caller
+        then takes the slow path, which records it."""
 
         def noted(slot: int, key: bytes) -> Any:
             value = get(slot, key)
@@ -54,38 +55,39 @@ class Usage:
 
         return noted
 
-    def _turn(self) -> None:
+    def _rotate(self) -> None:
         self._old, self._new = self._new, {}
 
-    def _of(self, key: bytes) -> int | None:
+    def _lookup(self, key: bytes) -> int | None:
         value = self._new.get(key)
         return self._old.get(key) if value is None else value
 
 
 class Recency(Usage):
-    """For the policies `*-lru`."""
+    """Records when keys were last read, for the `*-lru` policies."""
 
     def note(self, key: bytes) -> None:
         if len(self._new) >= GENERATION_MAX:
-            self._turn()
+            self._rotate()
         self._new[key] = self.now_ms
 
     def used_ms(self, key: bytes) -> int:
-        """When `key` was last read, Unix time in milliseconds; 0 if that is not known."""
-        return self._of(key) or 0
+        """When `key` was last read, in milliseconds; 0 if that is unknown."""
+        return self._lookup(key) or 0
 
 
 class Frequency(Usage):
-    """For the policies `*-lfu`. A value is the minute of the last use, shifted by eight bits, and the counter."""
+    """Counts uses, for the `*-lfu` policies. Each integer holds the minute of the last use above the 8-bit counter."""
 
     lfu = True
 
     def __init__(self) -> None:
         super().__init__()
         self.log_factor = 10
-        """The counter's next step takes about this many uses for each step above that of a new key."""
+        """Redis's `lfu-log-factor`: an increment takes about this many uses for each step that the counter is above
+        `LFU_INIT`."""
         self.decay_minutes = 1
-        """Minutes without use for each step down; `NEVER` is none."""
+        """Redis's `lfu-decay-time`: the minutes without use per decrement. `NEVER` disables decay."""
 
     def note(self, key: bytes) -> None:
         count = self.count(key)
@@ -95,14 +97,14 @@ class Frequency(Usage):
         self.set_count(key, count)
 
     def set_count(self, key: bytes, count: int) -> None:
-        """`key` was used now, and so often."""
+        """Sets the counter of `key`, as of `now_ms`."""
         if len(self._new) >= GENERATION_MAX:
-            self._turn()
+            self._rotate()
         self._new[key] = self.now_ms // _MINUTE_MS << 8 | count
 
     def count(self, key: bytes) -> int:
-        """The counter now; that of a new key if nothing is known."""
-        value = self._of(key)
+        """The counter of `key` after decay; `LFU_INIT` for an unknown key."""
+        value = self._lookup(key)
         if value is None:
             return LFU_INIT
         return max(0, (value & LFU_MAX) - (self.now_ms // _MINUTE_MS - (value >> 8)) // self.decay_minutes)

@@ -1,4 +1,4 @@
-"""Data types: the `type` byte of a record, and its name for TYPE and SCAN TYPE. 0 and 255 belong to the storage."""
+"""The data types: the `type` byte of a record, and its name for TYPE and SCAN. The engine reserves 0 and 255."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SORTED_SET: Final = 4
 HASH: Final = 5
 STREAM: Final = 6
 PARTED: Final = 32
-"""Added to the type of a collection that has more than one record."""
+"""A flag in the type of a large collection, which is stored as a tree of records."""
 KEY_BYTES_MAX: Final = 65_536
 """The longest key that a client may use."""
 
@@ -21,13 +21,14 @@ TYPE_NAMES: Final[dict[int, str]] = {
 
 
 class InDoubt(Exception):
-    """The applied state cannot answer a read: an entry has to.
+    """The applied state cannot answer a read, so the read has to go through the log.
 
-    A key has expired at a time that no entry has reached yet: the next leader's clock may be behind, and it would come
-    back. Or a collection has changes in memory that are not applied yet, or what is found is to be kept.
+    There are three causes. A key or field has expired at a time that no entry has reached yet, and could reappear under
+    a new leader whose clock is behind. Or a collection has changes in memory that are not applied yet. Or the read has
+    a result that must be stored.
     """
 
 
 def type_name(type_byte: int) -> str:
-    """`"string"`, or `"unknown"` for a type that this version does not know."""
+    """The name that TYPE reports, or `"unknown"` for a type that this version does not know."""
     return TYPE_NAMES.get(type_byte & ~PARTED, "unknown")

@@ -1,11 +1,11 @@
-"""Which keys to evict from a shard: the least used of a sample, as in Redis (`evict.c`).
+"""Selects the keys to evict from a shard: the least valuable keys of a random sample, as Redis does.
 
-| `maxmemory-policy` | candidates | first to go |
+| `maxmemory-policy` | candidates | evicted first |
 | --- | --- | --- |
-| `allkeys-random`, `volatile-random` | all keys, those with an expiry | any |
-| `allkeys-lru`, `volatile-lru` | the same | what was not read or written for the longest time |
-| `allkeys-lfu`, `volatile-lfu` | the same | what was used least often |
-| `volatile-ttl` | those with an expiry | what expires next |
+| `allkeys-random`, `volatile-random` | all keys, or those with an expiry | any key |
+| `allkeys-lru`, `volatile-lru` | all keys, or those with an expiry | the least recently read or written |
+| `allkeys-lfu`, `volatile-lfu` | all keys, or those with an expiry | the least frequently used |
+| `volatile-ttl` | keys with an expiry | the key that expires next |
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from respkv.keyspace.system import DATABASES_MAX, PARTS_BUCKET, buckets_of, time
 from respkv.keyspace.usage import Frequency, Recency
 
 KEY_BYTES: Final = 120
-"""Memory for a key beside its own bytes."""
+"""The memory overhead of a key, excluding its name."""
 EXPIRY_BYTES: Final = 200
-"""Memory for an expiry."""
+"""The memory overhead of an expiry."""
 PART_BYTES: Final = 200
-"""Memory for what the keydir has of a part of a large collection."""
+"""The index memory of one page of a large collection."""
 _SAMPLE: Final = 200
 
 
 def keys_bytes(db: Db, rng: random.Random) -> int:
-    """About what the keys of a shard take in memory."""
+    """An estimate of the memory that the keys of a shard use."""
     count = len(db.engine)
     if not count:
         return 0
@@ -38,8 +38,8 @@ def keys_bytes(db: Db, rng: random.Random) -> int:
 
 
 def random_keys(db: Db, wanted: int, rng: random.Random) -> list[bytes]:
-    """About `wanted` keys from random buckets, expired ones included, of each database its share; or all if there are
-    fewer."""
+    """About `wanted` random keys, or all keys if there are fewer. Each database contributes in proportion to its size.
+    Expired keys are included."""
     engine = db.engine
     if len(engine) <= wanted:
         return list(engine)
@@ -51,25 +51,25 @@ def random_keys(db: Db, wanted: int, rng: random.Random) -> list[bytes]:
 
 
 def victims(db: Db, policy: str, wanted: int, samples: int, rng: random.Random) -> list[bytes]:
-    """At most `wanted` keys that the policy evicts first.
+    """Up to `wanted` keys that `policy` evicts first.
 
-    For many keys at once, the lowest of `(samples + 1) / 2` times as many are on average as good as the least used of
-    `samples` for each, and cheaper.
+    Redis takes the best of `samples` candidates for each key. Taking the best `wanted` of `wanted * (samples + 1) / 2`
+    candidates is as good on average, and cheaper.
     """
-    volatile, _, how = policy.partition("-")
-    pool = wanted if how == "random" else max(samples, wanted * (samples + 1) // 2)
+    volatile, _, criterion = policy.partition("-")
+    pool = wanted if criterion == "random" else max(samples, wanted * (samples + 1) // 2)
     choose = random_volatile if volatile == "volatile" else random_keys
     candidates = list(dict.fromkeys(choose(db, pool, rng)))
-    if how == "random" or len(candidates) <= wanted:
+    if criterion == "random" or len(candidates) <= wanted:
         return candidates[:wanted]
-    worths = _worths(db, candidates, how)
-    return [candidates[at] for at in sorted(range(len(candidates)), key=worths.__getitem__)[:wanted]]
+    scores = _scores(db, candidates, criterion)
+    return [candidates[at] for at in sorted(range(len(candidates)), key=scores.__getitem__)[:wanted]]
 
 
-def _worths(db: Db, keys: list[bytes], how: str) -> list[int]:
-    """For each key a number: the lowest goes first."""
+def _scores(db: Db, keys: list[bytes], criterion: str) -> list[int]:
+    """A score for each key. The key with the lowest score is evicted first."""
     usage = db.usage
-    if how == "ttl":
+    if criterion == "ttl":
         return [at_ms or 0 for at_ms in map(db.engine.expiry, keys)]
     if isinstance(usage, Frequency):
         return list(map(usage.count, keys))
@@ -80,7 +80,7 @@ def _worths(db: Db, keys: list[bytes], how: str) -> list[int]:
 
 
 def enough(db: Db, keys: list[bytes], wanted_bytes: int) -> list[bytes]:
-    """The first of `keys` that together take so much memory, or all."""
+    """The shortest prefix of `keys` whose eviction frees `wanted_bytes`, or all of `keys`."""
     expiry = db.engine.expiry
     for count, key in enumerate(keys, 1):
         wanted_bytes -= KEY_BYTES + len(key) + (EXPIRY_BYTES if expiry(key) else 0)
@@ -90,7 +90,7 @@ def enough(db: Db, keys: list[bytes], wanted_bytes: int) -> list[bytes]:
 
 
 def random_volatile(db: Db, wanted: int, rng: random.Random) -> list[bytes]:
-    """`random_keys` of those that have an expiry."""
+    """Up to `wanted` random client keys that have an expiry."""
     engine = db.engine
     found = engine.expiring() if engine.expiring_count <= wanted else engine.deadlines.sample(wanted, rng)
     return [key for key in found if timed_key(key) is None]

@@ -11,7 +11,7 @@ from typing import Final
 
 from respkv import errors
 from respkv.keyspace.idle import IdleTimes
-from respkv.keyspace.strings import HeldStrings
+from respkv.keyspace.strings import LargeStringCache
 from respkv.keyspace.suspension import Suspender
 from respkv.keyspace.system import (
     NONE,
@@ -56,7 +56,7 @@ class ReadView:
         self.idle = IdleTimes(engine)
         self.usage: Usage | None = None  # set while the eviction policy needs it
         self.suspender = Suspender()
-        self._strings = HeldStrings(engine)
+        self._strings = LargeStringCache(engine)
         self._find_applied = engine.find
         self._cached = engine.cache.at_hand
         self._batch: Batch | None = None

@@ -1,6 +1,7 @@
-"""Hashes, lists, sets and sorted sets: how they are kept in a shard's records, and what commands see of them.
+"""Hashes, lists, sets, sorted sets and streams: their storage format and the interface that commands use.
 
-A collection of at most `pages.PAGE_ITEMS_MAX` items and `pages.PAGE_BYTES_MAX` bytes is one page under its own key. A
-larger one is a tree of pages, the root of which has its key (`tree`). Commands see `HashValue` and so on (`kinds`),
-whatever the size. `memory` knows which pages are in memory, and which the run that is under way has changed.
+A collection of at most `pages.PAGE_ITEMS_MAX` items and `pages.PAGE_BYTES_MAX` bytes is one page, stored under its own
+key. A larger collection, and every stream, is a tree of pages whose root is stored under the key (`tree`). Commands use
+`HashValue` and the other classes in `kinds`, whatever the size. `memory` caches pages and turns changed pages into
+records.
 """

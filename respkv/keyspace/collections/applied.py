@@ -1,7 +1,7 @@
-"""The applied collections of a shard, for who goes through many of them in slices, whatever runs meanwhile.
+"""Reads the applied collections of a shard, for background work that walks many of them in slices.
 
-They are read from the data files. So commands keep the pages that they have in memory, and what a run has changed but
-no entry has applied yet is not seen.
+It loads pages into a small cache of its own. So it does not evict the pages that commands use, and it never sees
+changes that are not applied yet.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ MEMORY_BYTES: Final = 8 << 20
 
 
 class Applied:
-    """Those of one `Bitcask`, expired ones included."""
+    """A reader of the collections in one storage engine, including expired ones."""
 
     def __init__(self, engine: Engine) -> None:
         self.pages = Pages(engine, MEMORY_BYTES)
         self.encodings = Encodings()  # the defaults, so that the order of items does not depend on a node's settings
 
     def find(self, key: bytes) -> Collection | None:
-        """What is stored under `key`, to be read before anything else is applied; None if it is no collection. Raises
+        """The collection stored under `key`; None if there is none. It is valid until the next entry is applied. Raises
         `Damaged`."""
         root = self.pages.applied(key)
         if root is None:
@@ -37,9 +37,10 @@ class Applied:
         return VALUES[root.type & ~PARTED](self, key, root)  # type: ignore[arg-type]  # reads need no `Db`
 
     def slices(self, key: bytes, count: int) -> Iterator[list[Any]]:
-        """Its items, or pairs (of sets, too), or encoded rows of a stream, about `count` at a time.
+        """Yields the contents of a collection, about `count` at a time: the items of a list, the encoded rows of a
+        stream, or the field-value pairs of the other types.
 
-        What is written between two slices may be among them or not.
+        Writes between two slices may or may not be included.
         """
         position: Any = 0
         while True:

@@ -1,13 +1,13 @@
-"""OBJECT ENCODING of collections: how Redis 7.0 would keep them.
+"""OBJECT ENCODING for collections: the encoding that Redis 7.0 would use.
 
-| type       | small    | large     | it is large with                                                      |
-| ---------- | -------- | --------- | --------------------------------------------------------------------- |
-| hash       | listpack | hashtable | more than `hash_items`, or a field or value longer than `hash_bytes`  |
-| set        | intset   | hashtable | more than `set_items`, or a member that is no integer of 64 bits      |
-| sorted set | listpack | skiplist  | more than `sorted_set_items`, or one longer than `sorted_set_bytes`   |
+| type       | small    | large     | large if it has                                                           |
+| ---------- | -------- | --------- | ------------------------------------------------------------------------- |
+| hash       | listpack | hashtable | more than `hash_items` fields, or a field or value above `hash_bytes`     |
+| set        | intset   | hashtable | more than `set_items` members, or one that is not a 64-bit integer        |
+| sorted set | listpack | skiplist  | more than `sorted_set_items` members, or one above `sorted_set_bytes`     |
 
-Redis never goes back to the small one, whatever is removed. Nor do we, as long as the collection is in memory.
-A HyperLogLog is sparse up to `hyperloglog_bytes`, which does not show there.
+Redis never converts a collection back to the small encoding. Neither do we, as long as the collection stays in memory.
+A HyperLogLog is sparse up to `hyperloglog_bytes`; OBJECT ENCODING does not show that.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ LIMITS: Final = (
     "stream-node-max-entries",
     "hll-sparse-max-bytes",
 )
-"""Redis's parameters for the fields of `Encodings`."""
+"""The names of the Redis parameters that correspond to the fields of `Encodings`, in order."""
 
 
 class _Collection(Protocol):
@@ -47,7 +47,7 @@ class _Collection(Protocol):
 
 
 class Encodings(NamedTuple):
-    """From where on they are large; see `LIMITS`."""
+    """The thresholds above which Redis uses the large encoding of each type."""
 
     hash_items: int = 512
     hash_bytes: int = 64
@@ -55,10 +55,11 @@ class Encodings(NamedTuple):
     sorted_set_items: int = 128
     sorted_set_bytes: int = 64
     stream_entries: int = 100
-    """So many are in one part of a stream, of which `XTRIM ... ~` removes whole ones; 0: any number."""
+    """The entries per stream node; 0 means unlimited. `XTRIM ... ~` removes only whole nodes."""
     hyperloglog_bytes: int = 3000
 
     def of(self, collection: _Collection) -> str:
+        """The name that OBJECT ENCODING reports for `collection`."""
         if collection.type not in _NAMES:
             return "stream" if collection.type == STREAM else "quicklist"
         kind, count = collection.type, len(collection)
@@ -75,7 +76,7 @@ class Encodings(NamedTuple):
         return sorted(integers, key=int) if len(integers) == count else None
 
     def is_large_with(self, record_type: int, count: int, field: bytes, value: Any) -> bool:
-        """Whether a collection of `count` items is large if this is one of them."""
+        """Whether a collection of `count` items, one of which is the given one, needs the large encoding."""
         if record_type == HASH:
             return count > self.hash_items or len(field) > self.hash_bytes or len(value) > self.hash_bytes
         if record_type == SET:
@@ -84,7 +85,7 @@ class Encodings(NamedTuple):
 
 
 def _is_integer(text: bytes) -> bool:
-    """Whether it is how an integer of 64 bits is written."""
+    """Whether `text` is the canonical spelling of a 64-bit integer."""
     if len(text) > _INTEGER_BYTES_MAX or not text.removeprefix(b"-").isdigit():
         return False
     number = int(text)

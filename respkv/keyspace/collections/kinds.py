@@ -1,4 +1,4 @@
-"""The class that commands see for each type of collection."""
+"""Maps each record type to the `Collection` class that commands use for it."""
 
 from __future__ import annotations
 

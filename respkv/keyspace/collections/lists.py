@@ -1,4 +1,4 @@
-"""Lists as commands see them."""
+"""The interface through which commands read and change lists."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from respkv.keyspace.collections.values import Collection
 from respkv.keyspace.values import LIST
 from respkv.reply_limit import Meter
 
-_FEW: Final = 16  # a list of which less than that part remains is made anew
-_NEAR: Final = 16  # items that are removed at once, with no more than so many between them
+_REBUILD_RATIO: Final = 16  # a trim that keeps less than 1/16 of a list rebuilds it
+_SPLICE_GAP_MAX: Final = 16  # items at most this far apart are removed with one splice
 
 
 class ListValue(Collection):
-    """Items in order."""
+    """A list. Positions count from 0."""
 
     __slots__ = ()
     type = LIST
@@ -30,8 +30,11 @@ class ListValue(Collection):
         return self
 
     def splice(self, start: int, removed: int, items: list[bytes], taken: list[bytes] | None = None) -> None:
-        """Puts `items` in the place of so many, which are there, from position `start` on. `taken` gets these, for a
-        reply: raises RespError at the reply size limit."""
+        """Replaces `removed` existing items, from position `start` on, with `items`.
+
+        If `taken` is given, the removed items are appended to it for a reply, and RespError is raised at the reply size
+        limit.
+        """
         self._change()
         meter = None
         pages, root, left = self._db.pages, self.root, removed
@@ -39,14 +42,14 @@ class ListValue(Collection):
         while left or items:
             offset, here = start, left
             if type(root) is Root:
-                path, offset = self.way_to(root, 0, start)
+                path, offset = self.path_to(root, 0, start)
                 node, at = path[-1]
                 here = min(left, node.counts[at] - offset)
                 is_gone = here == node.counts[at] and not items and taken is None
                 page = pages.empty(root, node, at) if is_gone else pages.child(root, 0, node, at)
                 count_items(path, len(items) - here)
             page.splice(offset, here, items, taken)
-            if taken and here < removed:  # they span pages
+            if taken and here < removed:  # the removed items span pages
                 meter = meter or Meter()
                 meter.add_strings(taken[len(taken) - here :])
             start, left, items = start + len(items), left - here, []
@@ -57,14 +60,14 @@ class ListValue(Collection):
         self.splice(len(self), 0, items)
 
     def take(self, start: int, count: int) -> list[bytes]:
-        """Removes and returns `count` items, or as many as there are, from position `start` on."""
+        """Removes and returns up to `count` items from position `start` on."""
         found: list[bytes] = []
         self.splice(start, min(count, len(self) - start), [], found)
         return found
 
     def keep(self, start: int, stop: int) -> None:
-        """Removes all but the items from position `start` to before `stop`. The value is not to be used any more."""
-        if (stop - start) * _FEW < len(self):
+        """Trims the list to the slice `[start:stop]`. This object must not be used afterwards."""
+        if (stop - start) * _REBUILD_RATIO < len(self):
             rest, at_ms = self.slice(start, stop), self._db.expire_at_ms(self.key)
             self._db.set_collection(ListValue, self.key, rest, at_ms)
             return
@@ -73,12 +76,12 @@ class ListValue(Collection):
             self.splice(0, start, [])
 
     def remove(self, positions: list[int]) -> None:
-        """Removes the items at these positions, of which the last comes first."""
+        """Removes the items at `positions`, which are in descending order."""
         done = 0
         while done < len(positions):
             last = first = positions[done]
             end = done + 1
-            while end < len(positions) and first - positions[end] <= _NEAR and last - first < PAGE_ITEMS_MAX:
+            while end < len(positions) and first - positions[end] <= _SPLICE_GAP_MAX and last - first < PAGE_ITEMS_MAX:
                 first = positions[end]
                 end += 1
             kept = self.slice(first, last + 1)
@@ -88,8 +91,8 @@ class ListValue(Collection):
             done = end
 
     def find(self, item: bytes, count: int, *, backwards: bool = False) -> Iterator[int]:
-        """The positions of the items that equal `item` among the first `count`; or, `backwards`, among the last, from
-        the end on. Nothing may be changed meanwhile."""
+        """Yields the positions of the items equal to `item` among the first `count` items or, if `backwards`, among the
+        last `count` in reverse. The list must not change meanwhile."""
         for start, data in self._parts_from_end() if backwards else self._parts():
             at, end = -1, min(len(data), count)
             with suppress(ValueError):
@@ -101,7 +104,7 @@ class ListValue(Collection):
                 return
 
     def _parts(self) -> Iterator[tuple[int, list[bytes]]]:
-        """All items, some at a time, with the position of the first of them."""
+        """Yields the items page by page, each page with the position of its first item."""
         root, start = self.root, 0
         if not isinstance(root, Root):
             assert isinstance(root, Items)
@@ -112,20 +115,20 @@ class ListValue(Collection):
             start += len(page)
 
     def _parts_from_end(self) -> Iterator[tuple[int, list[bytes]]]:
-        """The same from the last item to the first."""
+        """Yields the items page by page in reverse, each reversed page with the position of its last item."""
         root, last = self.root, len(self) - 1
         if not isinstance(root, Root):
             assert isinstance(root, Items)
             yield last, root.data[::-1]
             return
         while last >= 0:
-            path, offset = self.way_to(root, 0, last)
+            path, offset = self.path_to(root, 0, last)
             page: Any = self._db.pages.child(root, 0, *path[-1])
             yield last, page.data[offset::-1]
             last -= offset + 1
 
     def slice(self, start: int, stop: int, meter: Meter | None = None) -> list[bytes]:
-        """The items from position `start` to before `stop`. `meter` counts those of a large list as they are loaded."""
+        """The items `[start:stop]`. `meter` counts the items of a large list as they are loaded."""
         root = self.root
         if not isinstance(root, Root):
             assert isinstance(root, Items)
@@ -142,5 +145,5 @@ class ListValue(Collection):
         return found
 
     def __iter__(self) -> Iterator[bytes]:
-        """Nothing may be changed meanwhile."""
+        """Yields all items. The list must not change meanwhile."""
         return (item for _, data in self._parts() for item in data)

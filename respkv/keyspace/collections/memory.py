@@ -1,14 +1,14 @@
-"""Which pages of a shard's collections are in memory, and how those that a run has changed become records.
+"""The page cache of a shard's collections, and the conversion of changed pages into records.
 
-The root of a collection is kept with the place of its newest record: if the keydir has another one, somebody else has
-written the key, and the page is read anew. Roots lead to the other pages of their collection.
+A root page is cached with the stamp of its newest record. If the engine reports another stamp, the key was written
+elsewhere and the page is loaded again. The other pages of a collection are cached below its root.
 
-A run changes pages in memory. From then on they are *open*, ahead of the applied state, and nobody may read them but
-that run, until its entry is applied. If that never happens they are forgotten.
+A write transaction changes pages in place. Until its entry is applied, these pages are *open*: they are ahead of the
+applied state, and only that transaction may read them. If the entry is never applied, they are discarded.
 
-Pages are of two generations: those that were used since the last turn, and the older ones. When there are too many, an
-older one goes for each that comes; when none is left of these, all are older ones again. So of a large collection what
-is used stays. What is gone is freed little by little, too, as that takes a while for a million items.
+The cache has two generations. A page moves to the newer one when it is used, and eviction takes pages from the older
+one. When the older generation is empty, the newer one takes its place. So the hot pages of a large collection stay
+cached. Discarded pages are freed incrementally, because freeing a million items at once would block the event loop.
 """
 
 from __future__ import annotations
@@ -29,18 +29,18 @@ from respkv.storage.errors import Damaged
 from respkv.storage.record import Record
 
 MEMORY_BYTES: Final = 256 << 20
-"""Pages may take about so much memory."""
+"""The default size limit of the page cache."""
 SLICE_BYTES: Final = 1 << 19
-"""So much can be freed in one go: that takes up to a millisecond."""
+"""The amount of memory to free in one step, which takes up to a millisecond."""
 _IN_USE_MAX: Final = 64
-"""So many parts of lists are not packed."""
+"""The number of list pages that are kept unpacked."""
 _ROOT_BYTES_MAX: Final = 32 << 10
-_PAGES_UNCHECKED: Final = 16  # so many are written between two looks at the clock
+_PAGES_PER_CHECK: Final = 16  # pages written between two calls of `check`
 _TYPES: Final = frozenset((LIST, SET, SORTED_SET, HASH, STREAM))
 
 
 def _page_class(record_type: int, order: int) -> type[Fields | Items | Ranks | Rows]:
-    """Of the pages with the items, in each order that a collection has."""
+    """The class of the leaf pages in tree number `order` of a collection."""
     if record_type == STREAM:
         return Rows
     if order:
@@ -55,7 +55,7 @@ def _root_class(record_type: int) -> type[Page]:
 
 
 class Pages:
-    """Those of one shard. `check` is called for each page that is visited (`respkv.keyspace.suspension`)."""
+    """The page cache of one shard. `check` is called for each page visited (`respkv.keyspace.suspension`)."""
 
     def __init__(self, engine: Engine, memory_bytes: int = MEMORY_BYTES, check: Check = lambda: None) -> None:
         self._memory_bytes = memory_bytes
@@ -63,47 +63,48 @@ class Pages:
         self._engine = engine
         self._newer: dict[bytes, Page] = {}  # small collections, and the roots of large ones
         self._older: dict[bytes, Page] = {}
-        self._newer_bytes = self._older_bytes = 0  # with all pages below them
-        self._aged: list[Root] = []  # those of the newer generation with parts of the older one
+        self._newer_bytes = self._older_bytes = 0  # including the pages below the roots
+        self._aged: list[Root] = []  # roots of the newer generation that have pages in the older one
         self._gone: list[dict[Any, Page]] = []
         self._in_use: deque[Part] = deque()
-        self._is_running = False
+        self._in_transaction = False
         self._new_bytes = 0
-        self.ways = 0
-        """How often an item was looked for."""
-        self.changed: dict[bytes, Page] = {}  # the roots, by the run that is under way
-        self._open: dict[bytes, Page] = {}  # by the last run, as long as its entry is not applied
-        self._outlasting: dict[bytes, Page] = {}  # of which the run only changes the expiry
-        self._names: list[bytes] = []  # that the last run has written
+        self.lookups = 0
+        """The number of tree lookups so far, used to call `check` only occasionally."""
+        self.changed: dict[bytes, Page] = {}  # roots changed by the open write transaction
+        self._open: dict[bytes, Page] = {}  # roots changed by the last transaction, until it is applied
+        self._expiry_changed: dict[bytes, Page] = {}  # roots of which the transaction changes only the expiry
+        self._names: list[bytes] = []  # name parts written by the last transaction
         self.new_names: set[bytes] = set()
-        """Of collections that became large here, until `respkv.keyspace.collections.orphans` takes them."""
+        """The name parts of collections that became large here, until `respkv.keyspace.collections.orphans` takes
+        them."""
 
     # --- memory
 
     @property
     def used_bytes(self) -> int:
-        """About what they take."""
+        """An estimate of the memory that the cached pages use."""
         return max(0, self._newer_bytes + self._older_bytes)
 
     def limit(self, memory_bytes: int) -> None:
-        """They may take about so much from now on. What is too much goes little by little (`free`)."""
+        """Sets the size limit. Any excess is evicted incrementally by `free`."""
         self._memory_bytes = memory_bytes
         self._make_room(0)
 
     def free(self, memory_bytes: int) -> bool:
-        """Gives back about so much memory: of pages that are gone, and of those that are too many. Returns whether
-        there is more to give back. During a run, which may have changed them, nothing goes."""
-        while memory_bytes > 0 and not self._is_running:
+        """Frees about `memory_bytes` of discarded pages and of pages above the size limit. Returns whether more remains
+        to be freed. Nothing is freed during a write transaction, which may have changed any page."""
+        while memory_bytes > 0 and not self._in_transaction:
             if self._gone:
-                page = self._next_gone()
+                page = self._free_one_discarded()
             elif self.used_bytes > self._memory_bytes:
-                page = self._next_old()
+                page = self._evict_one()
             else:
                 return False
             memory_bytes -= PAGE_BYTES if page is None else page.counted_bytes + PAGE_BYTES
         return True
 
-    def _next_gone(self) -> Page | None:
+    def _free_one_discarded(self) -> Page | None:
         pages = self._gone[-1]
         if not pages:
             self._gone.pop()
@@ -113,8 +114,8 @@ class Pages:
             self._gone += page.parts, page.older
         return page
 
-    def _next_old(self) -> Page | None:
-        """Takes one of the older pages away."""
+    def _evict_one(self) -> Page | None:
+        """Evicts one page of the older generation and returns it; None if this step only did bookkeeping."""
         if self._aged:
             root = self._aged[-1]
             if not root.older:
@@ -138,14 +139,15 @@ class Pages:
         return self._take(key)
 
     def _make_room(self, new_bytes: int) -> None:
-        """Pages of this size have come: if there are too many, others go, but none before the end of a run."""
+        """Evicts pages if the cache is over its limit after `new_bytes` were added. During a write transaction,
+        eviction is deferred."""
         self._new_bytes += new_bytes
-        if not self._is_running and self.used_bytes > self._memory_bytes:
+        if not self._in_transaction and self.used_bytes > self._memory_bytes:
             self.free(SLICE_BYTES + self._new_bytes)
             self._new_bytes = 0
 
-    def _count(self, root: Page, page: Page) -> None:
-        """`page` of this collection has come, or has changed."""
+    def _account(self, root: Page, page: Page) -> None:
+        """Updates the memory accounting for `page`, a new or changed page of the collection `root`."""
         counted = page.memory_bytes
         more, page.counted_bytes = counted - page.counted_bytes, counted
         if page is not root:
@@ -153,13 +155,13 @@ class Pages:
         self._newer_bytes += more
 
     def _remove(self, root: Root, number: int) -> None:
-        """A page of this collection is no more."""
+        """Removes page `number` of the collection `root` from the cache."""
         page = root.parts.pop(number)
         root.held_bytes -= page.counted_bytes
         self._newer_bytes -= page.counted_bytes
 
     def drop(self, key: bytes) -> None:
-        """What is in memory of `key` is not needed any more."""
+        """Discards all cached pages of `key`."""
         root = self._take(key)
         if isinstance(root, Root):
             self._gone += root.parts, root.older
@@ -181,7 +183,7 @@ class Pages:
         return root
 
     def clear(self) -> None:
-        """There are no collections any more."""
+        """Discards all cached pages."""
         self._gone += self._newer, self._older
         self._newer, self._older, self._aged = {}, {}, []
         self._newer_bytes = self._older_bytes = 0
@@ -189,11 +191,11 @@ class Pages:
     # --- reading
 
     def applied(self, key: bytes) -> Page | None:
-        """The root of the collection that is stored under `key`; None if there is none.
+        """The root page of the collection stored under `key`; None if there is none.
 
         Raises:
-            InDoubt: it is open.
-            Damaged: it cannot be read.
+            InDoubt: the collection has changes that are not applied yet.
+            Damaged: its records are corrupt.
         """
         engine = self._engine
         stamp = engine.stamp(key)
@@ -203,7 +205,7 @@ class Pages:
             raise InDoubt
         root = self._newer.get(key)
         if root is None and self._older:
-            root = self._promoted(key)
+            root = self._promote(key)
         if root is not None and root.stamp == stamp:
             return root
         records = engine.versions(key, engine.bucket_of(key))
@@ -212,16 +214,16 @@ class Pages:
         record_type = records[0].type
         root = _root_class(record_type).load(record_type, key, records)
         root.stamp = stamp
-        self._keep(key, root)
+        self._insert(key, root)
         self._make_room(root.counted_bytes)
         return root
 
     def holds(self, key: bytes) -> bool:
-        """Whether the collection under `key` may be in memory."""
+        """Whether a root page is cached for `key`. It may be out of date."""
         return key in self._newer or key in self._older
 
-    def _promoted(self, key: bytes) -> Page | None:
-        """One of the older ones that is used again: its parts stay what they are."""
+    def _promote(self, key: bytes) -> Page | None:
+        """Moves a root page to the newer generation and returns it. The pages below it stay in the older one."""
         root = self._take(key)
         if root is not None:
             if isinstance(root, Root):
@@ -229,18 +231,18 @@ class Pages:
                 root.older_bytes, root.held_bytes = root.held_bytes, 0
                 self._older_bytes += root.older_bytes
                 self._aged.append(root)
-            self._keep(key, root)
+            self._insert(key, root)
         return root
 
-    def _keep(self, key: bytes, root: Page) -> None:
+    def _insert(self, key: bytes, root: Page) -> None:
         if self.holds(key):
             self.drop(key)
         self._newer[key] = root
         self._newer_bytes += root.held_bytes
-        self._count(root, root)
+        self._account(root, root)
 
     def child(self, root: Root, order: int, node: Node, at: int) -> Page:
-        """The child of `node`, in the tree of this order, at this place. Raises `Damaged`."""
+        """Returns child number `at` of `node` in tree number `order`, loading it if necessary. Raises `Damaged`."""
         self.check()
         number = node.numbers[at]
         child = root.parts.get(number)
@@ -253,14 +255,14 @@ class Pages:
                 self._older_bytes -= child.counted_bytes
                 child.counted_bytes = 0
             root.parts[number] = child
-            self._count(root, child)
+            self._account(root, child)
             self._make_room(child.counted_bytes)
         if type(child) is Part and not child.in_use:
-            self._use(child)
+            self._unpack(child)
         return child
 
-    def _use(self, part: Part) -> None:
-        """A part of a list is about to be read or changed: the one that has been in use for longest is packed."""
+    def _unpack(self, part: Part) -> None:
+        """Unpacks a list page before it is read or changed, and packs the page that has been unpacked the longest."""
         part.in_use = True
         part.unpack()
         self._in_use.append(part)
@@ -272,7 +274,7 @@ class Pages:
     def _load(self, key: bytes, order: int, *, is_node: bool) -> Page:
         records = self._engine.versions(key, self._engine.bucket_of(key))
         if not records:
-            damaged = Damaged(self._engine.path, 0, "a part of a collection is not there")
+            damaged = Damaged(self._engine.path, 0, "a page of a collection is missing")
             self._engine.on_damage(damaged)
             raise damaged
         record_type = records[0].type
@@ -280,37 +282,37 @@ class Pages:
         return kind.load(record_type, key, records)
 
     def empty(self, root: Root, node: Node, at: int) -> Page:
-        """Makes a page of a list empty, without reading it, and returns it."""
+        """Replaces a list page with an empty one without loading it, and returns the new page."""
         number = node.numbers[at]
         page, before = Part(LIST, part_key(root.family, number), []), root.parts.get(number)
         page.counted_bytes = 0 if before is None else before.counted_bytes
         root.parts[number] = page
         return page
 
-    # --- a run
+    # --- write transactions
 
     def begin(self) -> None:
-        """A run begins."""
+        """Starts a write transaction, and discards the changes of an earlier one that was not applied."""
         self.forget()
         self._make_room(0)
-        self._is_running = True
+        self._in_transaction = True
 
     def open(self, key: bytes, root: Page) -> None:
-        """The run is about to change `root`, which is or will be what `key` has."""
+        """Registers `root` as the value of `key`, before the write transaction changes it."""
         self.changed[key] = root
         if self._newer.get(key) is not root:
-            self._keep(key, root)
+            self._insert(key, root)
 
-    def outlast(self, key: bytes) -> None:
-        """The run gives `key` another expiry: what is in memory of it stays right."""
+    def note_expiry_change(self, key: bytes) -> None:
+        """Keeps the cached pages of `key` valid although the write transaction changes its expiry."""
         root = self._newer.get(key)
         if root is not None and root.stamp == self._engine.stamp(key):
-            self._outlasting[key] = root
+            self._expiry_changed[key] = root
 
     def renamed(self, root: Page, key: bytes) -> Page:
-        """What was `root`, to be put under another key."""
+        """Returns a root page for `key` that takes over the contents and cached pages of `root`."""
         self._take(root.key)
-        renamed = root.under(key)
+        renamed = root.rekeyed(key)
         renamed.was_large = root.was_large
         if isinstance(root, Root) and isinstance(renamed, Root):
             renamed.parts, renamed.held_bytes = root.parts, root.held_bytes
@@ -319,16 +321,17 @@ class Pages:
         return renamed
 
     def forget(self) -> None:
-        """What runs have changed has not come to be, or will be read anew."""
+        """Discards all pages with changes that are not applied. They are loaded again when they are needed."""
         for key in (*self._open, *self.changed):
             self.drop(key)
-        self._open, self.changed, self._outlasting, self._names = {}, {}, {}, []
-        self._is_running = False
+        self._open, self.changed, self._expiry_changed, self._names = {}, {}, {}, []
+        self._in_transaction = False
 
     def finish(self, batch: Batch) -> None:
-        """Ends the run: `batch` has a record without value for each collection that it has left, and gets the others.
+        """Ends the write transaction and writes the records of all changed pages to `batch`.
 
-        Where that is not so, the key was deleted, or has something else.
+        `batch` has a placeholder record for each changed collection that still exists. A collection without one was
+        deleted or overwritten.
         """
         for key, root in self.changed.items():
             state = batch.changes.get(key)
@@ -339,17 +342,17 @@ class Pages:
             else:
                 self.drop(key)
         self.changed = {}
-        outlasting, changes = self._outlasting.items(), batch.changes
-        self._outlasting = {key: root for key, root in outlasting if is_expiry(changes.get(key, GONE))}
-        self._is_running = False
+        expiry_changed, changes = self._expiry_changed.items(), batch.changes
+        self._expiry_changed = {key: root for key, root in expiry_changed if is_expiry(changes.get(key, GONE))}
+        self._in_transaction = False
 
     def settle(self) -> None:
-        """The run's entry is applied."""
+        """Marks the open pages as current, after the transaction's entry was applied."""
         stamp_of = self._engine.stamp
-        for key, root in (*self._open.items(), *self._outlasting.items()):
+        for key, root in (*self._open.items(), *self._expiry_changed.items()):
             root.stamp = stamp_of(key)
         self.new_names.update(self._names)
-        self._open, self._outlasting, self._names = {}, {}, []
+        self._open, self._expiry_changed, self._names = {}, {}, []
 
     def _write_root(self, batch: Batch, key: bytes, root: Page, expire_ms: int) -> Page:
         if not isinstance(root, Root):
@@ -357,39 +360,40 @@ class Pages:
             if pieces == 1:
                 return root
             self.drop(key)
-            root = self._newer[key] = self._parted(batch, key, root, pieces)
+            root = self._newer[key] = self._convert_to_tree(batch, key, root, pieces)
         if root.stamp is None:
             name = part_key(root.family, 0)
             batch.changes[name] = Record(TYPE, 0, key)
             self._names.append(name)
         for order, top in enumerate(root.tops):
             self._finish_node(batch, root, top)
-            if top.is_long:
-                self._push_down(batch, root, order)
+            if top.has_too_many_items:
+                self._add_level(batch, root, order)
         record = root.record(expire_ms)
         if root.base_bytes > _ROOT_BYTES_MAX and any(len(top) > 1 for top in root.tops):
             for order, top in enumerate(root.tops):
                 if len(top) > 1:
-                    self._push_down(batch, root, order)
+                    self._add_level(batch, root, order)
             record = root.record(expire_ms)
         batch.put_record(key, record)
-        self._count(root, root)
+        self._account(root, root)
         root.due_ms = root.tops[0].due_ms
         return root
 
     def _write(self, batch: Batch, root: Page, page: Page, expire_ms: int = 0) -> int:
-        """Gives the batch the record of a page, and returns 1; or into how many pieces it has to be cut first."""
-        if not page.is_long:
+        """Writes the record of `page` to `batch` and returns 1, or returns the number of pages into which it must be
+        split first."""
+        if not page.has_too_many_items:
             record = page.record(expire_ms)
-            if not page.is_heavy:
+            if not page.has_too_many_bytes:
                 batch.put_record(page.key, record)
-                if not page.deltas:  # often enough
-                    self._count(root, page)
+                if not page.deltas:  # recounting at each image is accurate enough
+                    self._account(root, page)
                 return 1
-        return page.pieces_wanted
+        return page.split_count
 
-    def _parted(self, batch: Batch, key: bytes, page: Page, pieces: int) -> Root:
-        """Makes a large collection of a small one."""
+    def _convert_to_tree(self, batch: Batch, key: bytes, page: Page, pieces: int) -> Root:
+        """Converts a single-page collection into a tree and returns the root."""
         root = Root(page.type, key, os.urandom(FAMILY_BYTES), 0, [])
         root.was_large = page.was_large
         orders: list[Page] = [page]
@@ -398,13 +402,13 @@ class Pages:
             orders.append(page.ranked(self.check))
         for each in orders:
             top = Node(page.type, b"", 0, [], [], [], [])
-            top.replace(0, 0, *self._cut(batch, root, each, pieces))
+            top.replace(0, 0, *self._split(batch, root, each, pieces))
             top.due_ms = each.due_ms
             root.tops.append(top)
         return root
 
-    def _cut(self, batch: Batch, root: Root, page: Page, pieces: int) -> tuple[list[Bound], list[int], list[Page]]:
-        """Writes the pieces of a page: their bounds, numbers, and they themselves."""
+    def _split(self, batch: Batch, root: Root, page: Page, pieces: int) -> tuple[list[Bound], list[int], list[Page]]:
+        """Splits `page` and writes the new pages. Returns their lower bounds, their numbers and the pages."""
         bounds: list[Bound] = []
         numbers: list[int] = []
         found: list[Page] = []
@@ -417,16 +421,16 @@ class Pages:
             batch.put_record(piece.key, piece.record())
             if isinstance(piece, Part):
                 piece.pack()
-            self._count(root, piece)
+            self._account(root, piece)
             found.append(piece)
         return bounds, numbers, found
 
     def _finish_node(self, batch: Batch, root: Root, node: Node) -> None:
-        """Writes what has changed below `node`; cuts, joins and removes its children."""
+        """Writes the changed pages below `node`, splitting, merging and removing its children as needed."""
         expires = node.due_ms
         left = sorted(node.changed)
         while left:
-            if not len(left) % _PAGES_UNCHECKED:
+            if not len(left) % _PAGES_PER_CHECK:
                 self.check()
             at = left.pop()
             before, number = node.changed.pop(at), node.numbers[at]
@@ -435,40 +439,43 @@ class Pages:
                 assert isinstance(child, Node)
                 self._finish_node(batch, root, child)
             expires = expires or child.due_ms
-            if child.is_short and (not len(child) or self._join(root, node, at, child)):
+            if child.is_underfull and (not len(child) or self._merge_left(root, node, at, child)):
                 batch.changes[child.key] = GONE
                 self._remove(root, number)
                 node.replace(at, 1, [], [], [])
-                if at - 1 in node.changed and left[-1:] != [at - 1]:  # it has joined that one
+                if at - 1 in node.changed and left[-1:] != [
+                    at - 1
+                ]:  # the left sibling absorbed this child and must be written
                     left.append(at - 1)
                 continue
             pieces = self._write(batch, root, child)
             if pieces > 1:
                 self._remove(root, number)
-                bounds, numbers, found = self._cut(batch, root, child, pieces)
+                bounds, numbers, found = self._split(batch, root, child, pieces)
                 batch.changes[child.key] = GONE
                 node.replace(at, 1, [node.bounds[at], *bounds[1:]], numbers, found)
             elif node.counts[at] != before or child.due_ms != node.dues[at]:
-                node.tell(at, child.due_ms)
+                node.log_child(at, child.due_ms)
         if expires:
             node.due_ms = earliest(node.dues)
 
-    def _join(self, root: Root, node: Node, at: int, child: Page) -> bool:
-        """Moves the few items of a child to the one before, if that is in memory and has room."""
+    def _merge_left(self, root: Root, node: Node, at: int, child: Page) -> bool:
+        """Moves the items of an underfull child into its left sibling, if that is cached and has room. Returns whether
+        it did."""
         before = root.parts.get(node.numbers[at - 1]) if at else None
         if before is None or not before.has_room(child):
             return False
         if isinstance(child, Node):
-            child.bounds[0] = node.bounds[at]  # lower than its own if its first page has gone
+            child.bounds[0] = node.bounds[at]  # lower than the child's own bound if its first page was removed
         before.absorb(child)
         count_items([(node, at - 1)], items_in(child))
         return True
 
-    def _push_down(self, batch: Batch, root: Root, order: int) -> None:
-        """Gives the tree of this order one more level."""
+    def _add_level(self, batch: Batch, root: Root, order: int) -> None:
+        """Adds a level to tree number `order` by splitting its top node."""
         top = root.tops[order]
         higher = Node(top.type, b"", top.height + 1, [], [], [], [])
-        higher.replace(0, 0, *self._cut(batch, root, top, max(2, top.pieces_wanted)))
+        higher.replace(0, 0, *self._split(batch, root, top, max(2, top.split_count)))
         higher.due_ms = top.due_ms
         root.tops[order] = higher
         root.base_bytes = 0

@@ -1,9 +1,10 @@
-"""Parts of large collections that are gone.
+"""Finds orphans: the pages of large collections that no longer exist.
 
-DEL, SET over it, or an expiry removes the root of a collection alone, whatever its size. The leader finds what is left
-of it afterwards, and removes that by entries of their own, a few parts at a time (`respkv.shard.replica.gc`).
+Deleting, overwriting or expiring a collection removes only its root, whatever its size. The leader later finds the
+remaining pages and removes them in separate entries, a few at a time (`respkv.shard.replica.gc`).
 
-All parts are gone over at the start and when something is gone. Otherwise collections are known by their names.
+All page keys are scanned at startup and whenever a collection has disappeared. Otherwise only one *name part* per
+collection is checked: part 0, which holds the collection's key.
 """
 
 from __future__ import annotations
@@ -18,31 +19,32 @@ from respkv.keyspace.values import PARTED
 from respkv.storage.engine import Engine
 
 PARTS_MAX: Final = 256
-"""So many are found at once."""
-_LOOKS: Final = 5000  # keys that are looked at in one go
-_READS: Final = 10  # and roots that are read
-_Seen = tuple[int, bytes, int]  # where the name of a collection is, the name, and where its root's base is
+"""The maximum number of orphans that `Orphans.find` yields at once."""
+_KEYS_PER_STEP: Final = 5000  # keys examined per step
+_READS_PER_STEP: Final = 10  # roots read per step
+_Seen = tuple[int, bytes, int]  # the name part's stamp, the collection's key, and its root's base stamp
 _UNSEEN: Final[_Seen] = (-1, b"", -1)
 
 
 class Orphans:
-    """Those in one `Bitcask`.
+    """Finds the orphaned pages in one storage engine.
 
-    Part 0 of a collection has the name of its key. It is removed last: as long as anything is left there is a name.
-    `new_names` gets those of the collections that become large from now on.
+    A collection's name part is removed last, so it exists as long as any other page does. The caller adds the name
+    parts of new large collections to `new_names`.
     """
 
     def __init__(self, engine: Engine, new_names: set[bytes]) -> None:
         self._engine = engine
         self._new_names = new_names
-        self._seen: dict[bytes, _Seen] = {}  # by the names of collections
+        self._seen: dict[bytes, _Seen] = {}  # by name part
         self._has_names = False
-        self._none_at = -1  # the last entry behind which there were none
+        self._clean_at = -1  # the last applied index at which there were no orphans
 
     def find(self) -> Iterator[list[bytes]]:
-        """Their keys, some at a time or none. Each step takes about a millisecond at the most. Raises `Damaged`."""
+        """Yields lists, possibly empty, of the stored keys of orphans. Each step takes at most about a millisecond.
+        Raises `Damaged`."""
         applied = self._engine.applied
-        if applied == self._none_at:
+        if applied == self._clean_at:
             return
         if not self._has_names:
             for parts in self._all_parts():
@@ -55,7 +57,7 @@ class Orphans:
         reads = 0
         for count, (name, before) in enumerate(list(self._seen.items()), 1):
             stamp = self._engine.stamp(name)
-            if stamp is None:  # no part of it is left
+            if stamp is None:  # all pages of the collection were removed
                 del self._seen[name]
                 continue
             seen = self._owner(name, stamp, before)
@@ -64,17 +66,17 @@ class Orphans:
             else:
                 self._seen[name] = seen
             reads += seen is not before
-            if reads == _READS or count % _LOOKS == 0:
+            if reads == _READS_PER_STEP or count % _KEYS_PER_STEP == 0:
                 reads = 0
                 yield []
         if gone:
             yield from self._parts_of(gone)
         else:
-            self._none_at = applied
+            self._clean_at = applied
 
     def _owner(self, name: bytes, stamp: int, seen: _Seen) -> _Seen | None:
-        """What is to be known of the collection with this name, which is there; None if the collection is gone. `seen`:
-        what was known."""
+        """Checks the collection whose name part is `name`. Returns an update of `seen`, the result of the previous
+        check, or None if the collection no longer exists."""
         engine = self._engine
         if seen[0] != stamp:
             record = engine.get(name, PARTS_BUCKET)
@@ -93,23 +95,23 @@ class Orphans:
 
     def _all_parts(self) -> Iterator[list[bytes]]:
         parts = self._engine.keys_in(PARTS_BUCKET)
-        for start in range(0, len(parts), _LOOKS):
-            yield parts[start : start + _LOOKS]
+        for start in range(0, len(parts), _KEYS_PER_STEP):
+            yield parts[start : start + _KEYS_PER_STEP]
 
     def _parts_of(self, names: list[bytes]) -> Iterator[list[bytes]]:
-        """All parts of the collections with these names, the names last."""
+        """Yields all pages of the collections with these name parts, and the name parts last."""
         gone = {part_of(name)[0] for name in names}
         for parts in self._all_parts():
-            yield from _some([key for key in parts if part_of(key)[0] in gone and not is_name(key)])
+            yield from _in_batches([key for key in parts if part_of(key)[0] in gone and not is_name(key)])
             yield []
-        yield from _some(names)
+        yield from _in_batches(names)
 
 
-def _some(keys: list[bytes]) -> Iterator[list[bytes]]:
+def _in_batches(keys: list[bytes]) -> Iterator[list[bytes]]:
     for start in range(0, len(keys), PARTS_MAX):
         yield keys[start : start + PARTS_MAX]
 
 
 def remove_orphans(db: CollectionOwner, keys: list[bytes]) -> int:
-    """Returns how many were there."""
+    """Deletes the given pages and returns how many of them existed."""
     return sum(map(db.written.delete, keys))

@@ -1,16 +1,16 @@
-"""Pages: what one record of a collection holds, in memory, and what has changed since it was written.
+"""Pages: the in-memory form of one record of a collection, with the changes made since it was last written.
 
-A record is an *image* of the whole page, or a delta (`respkv.storage.delta`): operations on what was there
-before, in order. All of it is MessagePack.
+A record is either an *image* of the whole page or a delta (`respkv.storage.delta`), which lists operations on the
+previous state in order. Both are encoded in MessagePack.
 
-| page     | holds                                         | image                      | operations            |
-| -------- | --------------------------------------------- | -------------------------- | --------------------- |
-| `Fields` | a hash or set, or the scores of a sorted set  | map, or array of members   | field, value or nil   |
-| `Items`  | a list, or (`Part`) a part of a large one     | array                      | start, removed, items |
-| `Ranks`  | members of a sorted set, by score and by name | scores (f64 each), members | score, member, there  |
+| page     | contents                                       | image                      | operation              |
+| -------- | ---------------------------------------------- | -------------------------- | ---------------------- |
+| `Fields` | a hash, a set, or the scores of a sorted set   | map, or array of members   | field, value or nil    |
+| `Items`  | a list, or (`Part`) one page of a large list   | array                      | start, removed, items  |
+| `Ranks`  | sorted set members, ordered by score and name  | scores (f64 each), members | score, member, present |
 
-Fields of a hash may expire. Then the image is an array of two maps, to the values and to the expiries. In operations an
-integer for a value is when the field expires (0: never); a new value ends that.
+If a hash has field expiries, its image is an array of two maps: values and expiries. In an operation, an integer in
+place of the value sets the field's expiry (0 removes it). Setting a value also removes the expiry.
 """
 
 from __future__ import annotations
@@ -33,21 +33,21 @@ from respkv.storage.record import Record
 
 PAGE_ITEMS_MAX = 512
 PAGE_BYTES_MAX = 16 << 10
-"""A page with more is cut into several, unless it is a single item."""
+"""A page above either limit is split, unless it has only one item."""
 _JOINED_ITEMS = 64
-"""A page with fewer joins the one before."""
-_FULL: Final = 3 / 4  # how much of that the pieces have
+"""A page with fewer items is merged into its left sibling."""
+_SPLIT_FILL: Final = 3 / 4  # the fill factor of pages after a split
 _SMALL_BYTES: Final = 256  # an image of this size costs no more than a delta
-_DELTAS_MAX: Final = 80  # as each is read by itself
-_DELTAS_READ: Final = 32  # if there are more when a page is read, it is written whole the next time
-_DELTA_BYTES: Final = 40  # what a delta takes beside its value
-PAGE_BYTES: Final = 300  # memory for a page without items
-_WORTH_PACKING: Final = 16  # items: fewer are long ones, or take little memory
+_DELTAS_MAX: Final = 80  # each delta needs a separate read
+_DELTAS_READ: Final = 32  # a page loaded with more deltas is next written as an image
+_DELTA_BYTES: Final = 40  # the overhead of a delta, excluding its value
+PAGE_BYTES: Final = 300  # the memory of an empty page
+_WORTH_PACKING: Final = 16  # fewer items are either large or use little memory
 
 Order = tuple[float, bytes]
-"""The place of a member in a sorted set."""
+"""The sort key of a sorted set member: its score and its name."""
 Bound = int | Order | bytes
-"""The least that a part of a large collection may hold: a checksum of fields, a place in the order, a key of rows."""
+"""The lower bound of a page in a tree: a field checksum, the sort key of a member, or the key of a row."""
 
 encode: Final = msgspec.msgpack.Encoder().encode
 decode: Final = msgspec.msgpack.Decoder(list[Any]).decode
@@ -58,9 +58,9 @@ _decode_items: Final = msgspec.msgpack.Decoder(list[bytes]).decode
 _decode_ranks: Final = msgspec.msgpack.Decoder(tuple[bytes, list[bytes]]).decode
 
 _PAIR: Final = 0x92
-"""The first byte of an array of two."""
+"""The first byte of a MessagePack array of two elements."""
 
-_FEW_FIELDS: Final = 32
+_INTERNED_FIELDS_MAX: Final = 32
 _NAMES_MAX: Final = 10_000
 _names: dict[bytes, bytes] = {}
 
@@ -68,12 +68,12 @@ P = TypeVar("P", bound="Page")
 
 
 def earliest(times_ms: Iterable[int]) -> int:
-    """0 stands for never, and is the answer if all are that."""
+    """The earliest of `times_ms`, in which 0 means never. Returns 0 if there is no other time."""
     return min(filter(None, times_ms), default=0)
 
 
-def shared(field: bytes) -> bytes:
-    """The same object for fields with the same name, as small hashes have them over and over."""
+def intern_field(field: bytes) -> bytes:
+    """Interns a field name. Many small hashes typically have the same fields."""
     found = _names.get(field)
     if found is None:
         if len(_names) >= _NAMES_MAX:
@@ -82,18 +82,18 @@ def shared(field: bytes) -> bytes:
     return found
 
 
-class _Standing(msgspec.Struct, kw_only=True, gc=False, eq=False):
-    """What is known of a page beside its items.
+class _PageState(msgspec.Struct, kw_only=True, gc=False, eq=False):
+    """The bookkeeping of a page, apart from its items.
 
-    log            the operations of the run that is under way: `note` adds some
-    due_ms         no field in or below it expires before; 0: none does ever
-    counted_bytes  what `respkv.keyspace.collections.memory` counts for it
-
-    Of the root of a collection:
-
-    held_bytes     the same for the pages below it that were used lately
-    place          where its newest record lies; -1: it has none
-    was_large      whether what was removed made it large (`respkv.keyspace.collections.encodings`)
+    Attributes:
+        log: the operations of the open write transaction, added by `Page.note`.
+        due_ms: no field in or below this page expires earlier; 0 if none expires.
+        counted_bytes: the size with which the page cache accounts for this page.
+        held_bytes: in a root, the accounted size of the recently used pages below it.
+        stamp: in a root, the `Engine.stamp` of its newest record; None if it has not been written.
+        was_large: in a root, whether removed items had required Redis's large encoding (for OBJECT ENCODING).
+        base_bytes: the size of the stored image; 0 forces the next record to be an image.
+        delta_bytes, deltas: the size and number of the deltas stored since the image.
     """
 
     log: Sequence[Any] = ()
@@ -107,21 +107,21 @@ class _Standing(msgspec.Struct, kw_only=True, gc=False, eq=False):
     deltas: int = 0
 
 
-class Page(_Standing, gc=False, eq=False):
-    """One record in memory, stored under `key`.
+class Page(_PageState, gc=False, eq=False):
+    """The in-memory form of the record stored under `key`.
 
-    There may be millions. So the garbage collector, which would stop the node for as long as it looks at them, knows
-    nothing of them: no page may refer to itself, whatever the way.
+    There may be millions of pages, and scanning them would stall the node, so the garbage collector does not track
+    them. A page must therefore never be part of a reference cycle.
     """
 
     item_bytes: ClassVar[int]
-    """Memory for an item beside its own bytes."""
+    """The memory overhead of an item, excluding its own bytes."""
 
     type: int
     key: bytes
 
     def note(self, *words: Any) -> None:
-        """The run has done this operation."""
+        """Appends an operation to the next delta."""
         if not self.log:
             self.log = []
         self.log.extend(words)  # type: ignore[attr-defined]  # it is a list
@@ -131,38 +131,38 @@ class Page(_Standing, gc=False, eq=False):
 
     @classmethod
     def load(cls, record_type: int, key: bytes, records: list[Record]) -> Page:
-        """The page that `records` tell of, a base and deltas."""
+        """Builds a page from `records`: an image followed by deltas."""
         raise NotImplementedError
 
-    def under(self, key: bytes) -> Page:
-        """A new page with the same items, which are the same objects."""
+    def rekeyed(self, key: bytes) -> Page:
+        """A new page for `key` that shares this page's items."""
         raise NotImplementedError
 
     def image(self) -> bytes:
         raise NotImplementedError
 
     def replay(self, words: list[Any]) -> None:
-        """Does the operations of a delta."""
+        """Applies the operations of a delta."""
         raise NotImplementedError
 
     def pieces(self, count: int, check: Check) -> list[tuple[Bound, Self]]:
-        """The page in `count` pieces, or fewer, each with the least bound that it may hold; without keys. `check` is
-        called now and then (`respkv.keyspace.suspension`)."""
+        """Splits the page into at most `count` pages without keys, and returns each with its lower bound. `check` is
+        called periodically (`respkv.keyspace.suspension`)."""
         raise NotImplementedError
 
     @property
     def memory_bytes(self) -> int:
-        """About what it takes in memory."""
+        """An estimate of the memory that the page uses."""
         return PAGE_BYTES + self.base_bytes + self.delta_bytes + self.item_bytes * len(self)
 
     def absorb(self, other: Page) -> None:
-        """Takes the items of `other`, which come behind its own. It will be written as an image."""
+        """Appends the items of `other`, the page's right sibling. The next record will be an image."""
         self.log = ()
         self.base_bytes = 0
         self.due_ms = earliest((self.due_ms, other.due_ms))
 
     def loaded(self, records: list[Record]) -> Self:
-        """Notes of which records it is made."""
+        """Records the sizes of the `records` from which the page was loaded, and returns the page."""
         base, *deltas = [len(record.value) for record in records]
         self.base_bytes, self.deltas = base, sum(map(bool, deltas))
         if self.deltas > _DELTAS_READ:
@@ -171,12 +171,12 @@ class Page(_Standing, gc=False, eq=False):
         return self
 
     def take_log(self) -> bytes:
-        """The value of the next delta; empty if nothing has changed."""
+        """Returns and clears the value of the next delta; empty if nothing has changed."""
         log, self.log = self.log, ()
         return encode(log) if log else b""
 
     def record(self, expire_ms: int = 0) -> Record:
-        """What is written for the changes of a run: a delta, or the image once deltas weigh as much as it does."""
+        """The record for the pending changes: a delta, or an image once the deltas are as large as the stored image."""
         value = self.take_log()
         if self.base_bytes > _SMALL_BYTES and self.deltas < _DELTAS_MAX and expire_ms <= EXPIRY_MAX:
             self.delta_bytes += len(value) + _DELTA_BYTES
@@ -188,30 +188,30 @@ class Page(_Standing, gc=False, eq=False):
         return Record(self.type, expire_ms, value)
 
     @property
-    def is_long(self) -> bool:
-        """Whether it has more items than a page may have."""
+    def has_too_many_items(self) -> bool:
+        """Whether the page has more than `PAGE_ITEMS_MAX` items."""
         return len(self) > PAGE_ITEMS_MAX
 
     @property
-    def is_short(self) -> bool:
-        """Whether it has so few that the page before it should `absorb` them."""
+    def is_underfull(self) -> bool:
+        """Whether the page has so few items that its left sibling should `absorb` them."""
         return len(self) < _JOINED_ITEMS
 
     def has_room(self, other: Page) -> bool:
-        """For the items of the short page behind it, and for as many again."""
+        """Whether the page would be at most half full after absorbing `other`."""
         if len(self) + len(other) > PAGE_ITEMS_MAX // 2:
             return False
         room_bytes = PAGE_BYTES_MAX // 2 - self.base_bytes - self.delta_bytes
         return room_bytes > 0 and len(other.image()) <= room_bytes
 
     @property
-    def is_heavy(self) -> bool:
-        """Whether its image, which was written last, has more bytes than it may have, and can be cut."""
+    def has_too_many_bytes(self) -> bool:
+        """Whether the last image written exceeds `PAGE_BYTES_MAX` and the page can be split."""
         return self.base_bytes > PAGE_BYTES_MAX and len(self) > 1
 
     @property
-    def pieces_wanted(self) -> int:
-        """Into how many pieces it is to be cut; 1 if it is not too large."""
+    def split_count(self) -> int:
+        """The number of pages into which this one should be split; 1 if it is within the limits."""
         count = len(self)
         if count <= 1 or (count <= PAGE_ITEMS_MAX and self.base_bytes <= PAGE_BYTES_MAX):
             return 1
@@ -219,24 +219,26 @@ class Page(_Standing, gc=False, eq=False):
 
 
 def _pieces(size: int, size_max: int) -> int:
-    return 1 if size <= size_max else max(2, -int(-size // (size_max * _FULL)))
+    return 1 if size <= size_max else max(2, -int(-size // (size_max * _SPLIT_FILL)))
 
 
 def cuts(count: int, pieces: int) -> list[tuple[int, int]]:
-    """Start and end of `pieces` equal parts of `count` items."""
+    """The start and end indexes that divide `count` items into `pieces` equal slices."""
     ends = [count * number // pieces for number in range(pieces + 1)]
     return list(pairwise(ends))
 
 
 class Fields(Page):
-    """A dict: values of a hash, scores of a sorted set, `True` for each member of a set.
+    """A page that holds a dict: the values of a hash, the scores of a sorted set, or `True` for each member of a set.
 
-    expiries  of the fields that have one, in ms
-    order     of a small sorted set, from when it is first wanted
-    names     the fields once more, in any order: from when one is picked at random, to when another one is removed
+    Attributes:
+        expiries: the expiry in ms of each field that has one.
+        order: the score order of a small sorted set, built on first use.
+        names: a list of the fields for random picks. It is built by `pick`, and dropped when any field but the last one
+            picked is removed.
     """
 
-    item_bytes = 100  # of a set 70, of a hash 115
+    item_bytes = 100  # 70 in a set, 115 in a hash
 
     data: dict[bytes, Any]
     expiries: dict[bytes, int] | None = None
@@ -250,14 +252,14 @@ class Fields(Page):
     def __len__(self) -> int:
         return len(self.data)
 
-    def under(self, key: bytes) -> Page:
+    def rekeyed(self, key: bytes) -> Page:
         return Fields(self.type, key, self.data, self.expiries)
 
     def put(self, field: bytes, value: bytes | float) -> None:
         data = self.data
         if field not in data:
-            if len(data) < _FEW_FIELDS and self.type == HASH:
-                field = shared(field)
+            if len(data) < _INTERNED_FIELDS_MAX and self.type == HASH:
+                field = intern_field(field)
             if self.names:
                 self.names.append(field)
         data[field] = value
@@ -266,7 +268,7 @@ class Fields(Page):
             self.expiries.pop(field, None)
 
     def pick(self, rng: random.Random) -> bytes:
-        """A field, each equally likely. It is put at the end of `names`, where `pop` looks for it."""
+        """A uniformly random field. It is moved to the end of `names`, where `pop` expects it."""
         names = self.names = self.names or list(self.data)
         at = int(rng.random() * len(names))
         names[at], names[-1] = names[-1], names[at]
@@ -281,7 +283,7 @@ class Fields(Page):
             self.expiries.pop(field, None)
 
     def expire(self, field: bytes, at_ms: int) -> None:
-        """Lets a field expire; at 0: never."""
+        """Sets the expiry of a field; 0 removes it."""
         self.note(field, at_ms)
         self._expire(field, at_ms)
         if at_ms:
@@ -296,10 +298,10 @@ class Fields(Page):
             self.expiries.pop(field, None)
 
     def remove_due(self, now_ms: int) -> int:
-        """Removes the fields that have expired, and returns how many."""
+        """Removes the expired fields and returns their number."""
         expiries = self.expiries or {}
         due = [field for field, at_ms in expiries.items() if at_ms <= now_ms]
-        if len(due) == len(self.data):  # the page will go, or be written anew
+        if len(due) == len(self.data):  # the page will be removed or rewritten
             self.data, self.names, self.log, self.base_bytes = {}, None, (), 0
             expiries.clear()
         for field in due if self.data else ():
@@ -321,8 +323,8 @@ class Fields(Page):
             data, expiries = _decode_expiring(value)
         elif record_type == HASH:
             data = _decode_hash(value)
-            if len(data) <= _FEW_FIELDS:
-                data = dict(zip(map(shared, data), data.values(), strict=True))
+            if len(data) <= _INTERNED_FIELDS_MAX:
+                data = dict(zip(map(intern_field, data), data.values(), strict=True))
         elif record_type == SET:
             data = dict.fromkeys(_decode_items(value), True)
         else:
@@ -346,14 +348,14 @@ class Fields(Page):
                 self.expiries.pop(field, None)
 
     def pieces(self, count: int, check: Check) -> list[tuple[Bound, Fields]]:
-        """By the checksum of the fields, whose range is cut into equal ones."""
-        marks = [mark for fields in in_pieces(self.data, check) for mark in map(crc32, fields)]
-        least = min(marks)
-        width = max(marks) - least + 1
+        """Splits the page by dividing the range of its fields' checksums into `count` equal ranges."""
+        checksums = [checksum for fields in in_pieces(self.data, check) for checksum in map(crc32, fields)]
+        least = min(checksums)
+        width = max(checksums) - least + 1
         parts: list[dict[bytes, Any]] = [{} for _ in range(count)]
-        for rows in in_pieces(zip(marks, self.data.items(), strict=True), check):
-            for mark, (field, value) in rows:
-                parts[(mark - least) * count // width][field] = value
+        for rows in in_pieces(zip(checksums, self.data.items(), strict=True), check):
+            for checksum, (field, value) in rows:
+                parts[(checksum - least) * count // width][field] = value
         bounds = [least - (-number * width // count) for number in range(count)]
         expiries: list[dict[bytes, int]] = [{} for _ in range(count)]
         if self.expiries:
@@ -370,7 +372,7 @@ class Fields(Page):
             self.expiries = (self.expiries or {}) | other.expiries
 
     def ranked(self, check: Check = lambda: None) -> Ranks:
-        """The order of a small sorted set. It is kept up to date by `SortedSetValue`."""
+        """The score order of a small sorted set. `SortedSetValue` keeps it up to date."""
         if self.order is None:
             rows = sorted_in_pieces(list(zip(self.data.values(), self.data, strict=True)), check)
             scores = array("d", [score for score, _ in rows])
@@ -379,7 +381,7 @@ class Fields(Page):
 
 
 class Items(Page):
-    """A list."""
+    """A page that holds the items of a list."""
 
     item_bytes = 40
 
@@ -388,11 +390,12 @@ class Items(Page):
     def __len__(self) -> int:
         return len(self.data)
 
-    def under(self, key: bytes) -> Page:
+    def rekeyed(self, key: bytes) -> Page:
         return Items(self.type, key, self.data)
 
     def splice(self, start: int, removed: int, items: list[bytes], taken: list[bytes] | None) -> None:
-        """Puts `items` in the place of so many from `start` on. `taken` gets these."""
+        """Replaces `removed` items from `start` on with `items`, and appends the removed ones to `taken` if it is
+        given."""
         data, end = self.data, start + removed
         if taken is not None:
             taken += data[start:end]
@@ -425,25 +428,26 @@ class Items(Page):
 
 
 class Part(Items):
-    """A part of a large list. Most of these are not in use, and *packed*: then they have their image alone, which takes
-    a third of the memory.
+    """One page of a large list. Most such pages are idle and *packed*: they hold only their image, which needs a third
+    of the memory.
 
-    image_held  that, while it is packed; `data` is empty then
-    count       how many items there are in it
-    in_use      whether it is to stay unpacked, until `respkv.keyspace.collections.memory` packs it
+    Attributes:
+        packed_image: the image while the page is packed; `data` is then empty.
+        count: the number of items in the packed image.
+        in_use: whether the page must stay unpacked until the page cache packs it.
     """
 
-    item_bytes = 0  # beside those of the image
+    item_bytes = 0  # the image is the only memory counted
 
-    image_held: bytes = b""
+    packed_image: bytes = b""
     count: int = 0
     in_use: bool = False
 
     def __len__(self) -> int:
-        return self.count if self.image_held else len(self.data)
+        return self.count if self.packed_image else len(self.data)
 
     def image(self) -> bytes:
-        return self.image_held or encode(self.data)
+        return self.packed_image or encode(self.data)
 
     def absorb(self, other: Page) -> None:
         assert isinstance(other, Part)
@@ -459,16 +463,16 @@ class Part(Items):
 
     def pack(self) -> None:
         if len(self.data) >= _WORTH_PACKING:
-            self.image_held, self.count, self.data = encode(self.data), len(self.data), []
+            self.packed_image, self.count, self.data = encode(self.data), len(self.data), []
 
     def unpack(self) -> None:
-        """To be called before `data` is read or changed."""
-        if self.image_held:
-            self.data, self.image_held = _decode_items(self.image_held), b""
+        """Decodes a packed page. Call this before `data` is read or changed."""
+        if self.packed_image:
+            self.data, self.packed_image = _decode_items(self.packed_image), b""
 
 
 class Ranks(Page):
-    """Members of a sorted set, by score and then by name."""
+    """A page that holds sorted set members, ordered by score and then by name."""
 
     item_bytes = 60
 
@@ -478,8 +482,8 @@ class Ranks(Page):
     def __len__(self) -> int:
         return len(self.members)
 
-    def place_of(self, order: Order) -> int:
-        """How many come before."""
+    def rank_of(self, order: Order) -> int:
+        """The number of members in this page that sort before `order`."""
         score, member = order
         scores, members = self.scores, self.members
         start = bisect_left(scores, score)
@@ -488,18 +492,18 @@ class Ranks(Page):
         return bisect_left(members, member, start, bisect_right(scores, score, start))
 
     def surrounds(self, score: float) -> bool:
-        """Whether there are members both with lower and with higher scores."""
+        """Whether the page has members with both lower and higher scores than `score`."""
         scores = self.scores
         return bool(scores) and scores[0] < score < scores[-1]
 
     def add(self, order: Order) -> None:
-        at, (score, member) = self.place_of(order), order
+        at, (score, member) = self.rank_of(order), order
         self.scores.insert(at, score)
         self.members.insert(at, member)
         self.note(score, member, True)
 
     def take(self, start: int, stop: int) -> list[tuple[bytes, float]]:
-        """Removes the members from `start` to before `stop`, and returns them with their scores."""
+        """Removes the members `[start:stop]` and returns them with their scores."""
         found = list(zip(self.members[start:stop], self.scores[start:stop], strict=True))
         del self.members[start:stop], self.scores[start:stop]
         for member, score in found:
@@ -507,7 +511,7 @@ class Ranks(Page):
         return found
 
     def remove(self, order: Order) -> None:
-        at = self.place_of(order)
+        at = self.rank_of(order)
         del self.scores[at], self.members[at]
         self.note(order[0], order[1], False)
 
@@ -527,8 +531,8 @@ class Ranks(Page):
         return _replayed(cls(record_type, key, scores, members), records)
 
     def replay(self, words: list[Any]) -> None:
-        for score, member, there in zip(words[::3], words[1::3], words[2::3], strict=True):
-            (self.add if there else self.remove)((score, member))
+        for score, member, present in zip(words[::3], words[1::3], words[2::3], strict=True):
+            (self.add if present else self.remove)((score, member))
         self.log = ()
 
     def absorb(self, other: Page) -> None:
@@ -538,7 +542,7 @@ class Ranks(Page):
         self.members += other.members
 
     def pieces(self, count: int, check: Check) -> list[tuple[Bound, Ranks]]:
-        """The bounds are no longer than they have to be to tell a piece from the one before."""
+        """Splits the page evenly. Each bound has the shortest name that separates its page from the previous one."""
         found: list[tuple[Bound, Ranks]] = []
         for start, end in cuts(len(self.members), count):
             member = self.members[start]
@@ -552,7 +556,7 @@ class Ranks(Page):
 
 
 def _separator(before: bytes, after: bytes) -> bytes:
-    """The shortest beginning of `after` that is above `before`, which is less."""
+    """The shortest prefix of `after` that sorts above `before`. `before` must be less than `after`."""
     same = next((at for at, (one, other) in enumerate(zip(before, after, strict=False)) if one != other), len(before))
     return after[: same + 1]
 

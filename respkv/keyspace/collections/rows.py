@@ -1,6 +1,6 @@
-"""Pages of rows in the order of their keys: what streams are made of.
+"""The pages of streams: rows ordered by key.
 
-The image is an array of keys and one of rows. Operations are key and row, or nil for a row that goes.
+An image is an array of keys and an array of rows. An operation is a key and its row, or nil to delete the row.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from respkv.storage.record import Record
 
 ID_MIN: Final = bytes(16)
 FIRST: Final = b""
-"""The least key."""
+"""The smallest row key."""
 
 
 class Rows(Page):
-    """`keys` in order, and the row of each beside it."""
+    """A page of sorted `keys` and, at the same indexes, their `rows`."""
 
-    item_bytes = 300  # of an entry with two fields
+    item_bytes = 300  # for an entry with two fields
 
     keys: list[bytes]
     rows: list[Any]
@@ -35,12 +35,12 @@ class Rows(Page):
         return len(self.keys)
 
     def get(self, key: bytes) -> Any:
-        """None if there is no such row."""
+        """The row with this key; None if there is none."""
         at = bisect_left(self.keys, key)
         return self.rows[at] if at < len(self.keys) and self.keys[at] == key else None
 
     def put(self, key: bytes, row: Any) -> bool:
-        """Whether it is new."""
+        """Sets a row and returns whether its key is new."""
         self.note(key, row)
         keys = self.keys
         at = len(keys) if not keys or keys[-1] < key else bisect_left(keys, key)
@@ -52,7 +52,7 @@ class Rows(Page):
         return True
 
     def remove(self, start: int, stop: int) -> None:
-        """Removes the rows from place `start` to before `stop`."""
+        """Removes the rows at indexes `[start:stop]`."""
         for key in self.keys[start:stop]:
             self.note(key, None)
         del self.keys[start:stop], self.rows[start:stop]
@@ -91,9 +91,10 @@ class Rows(Page):
 
 
 class StreamRoot(Root):
-    """The root of a stream: its image has `head` behind the last number, and so have operations.
+    """The root of a stream. Its image and its deltas have `head` after the last page number.
 
-    head    last id, greatest id that was deleted, how many entries were ever added, number of the last group
+    `head` holds the last id, the greatest deleted id, the number of entries ever added, and the number of the newest
+    group.
     """
 
     head: list[Any] = field(default_factory=lambda: [ID_MIN, ID_MIN, 0, 0])
@@ -104,7 +105,7 @@ class StreamRoot(Root):
         return cls(STREAM, key, os.urandom(FAMILY_BYTES), 0, tops)
 
     def add_first(self, top: Node, keys: list[bytes], rows: list[Any]) -> None:
-        """Gives an order that is empty its first page."""
+        """Gives an empty tree its first page."""
         number = self.next_number()
         page = self.parts[number] = Rows(STREAM, part_key(self.family, number), keys, rows)
         top.replace(0, 0, [FIRST], [number], [page])
@@ -132,7 +133,7 @@ class StreamRoot(Root):
         last, self.head, *logs = words
         super().replay([last, *logs])
 
-    def under(self, key: bytes) -> StreamRoot:
+    def rekeyed(self, key: bytes) -> StreamRoot:
         root = StreamRoot(STREAM, key, self.family, self.last, self.tops)
         root.head = self.head
         return root

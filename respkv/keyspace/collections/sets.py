@@ -1,4 +1,4 @@
-"""Sets as commands see them."""
+"""The interface through which commands read and change sets."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from respkv.keyspace.values import SET
 
 
 class SetValue(Mapping):
-    """Members. The value of each is `True`."""
+    """A set, represented as a mapping from each member to `True`."""
 
     __slots__ = ()
     type = SET
@@ -34,5 +34,5 @@ class SetValue(Mapping):
         return self._db.encodings.as_intset(self.fields(), len(self))
 
     def add(self, member: bytes) -> bool:
-        """Whether it is new."""
+        """Adds `member` and returns whether it is new."""
         return self.put(member, True)

@@ -1,4 +1,4 @@
-"""Sorted sets as commands see them."""
+"""The interface through which commands read and change sorted sets."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from respkv.reply_limit import Meter
 
 
 class SortedSetValue(Mapping):
-    """Members with a score each, and their order: by score, and then by name. A score of -0 becomes 0."""
+    """A sorted set: a mapping from members to scores, ordered by score and then by name. A score of -0 becomes 0."""
 
     __slots__ = ()
     type = SORTED_SET
@@ -27,7 +27,7 @@ class SortedSetValue(Mapping):
         return self.set_score(field, value) is None
 
     def set_score(self, member: bytes, score: float) -> float | None:
-        """Returns the score that it had; None if it is new."""
+        """Sets the score of `member` and returns its previous score; None if it is new."""
         path, page = self._way(0, crc32(member))
         before: float | None = page.data.get(member)
         if before != score:
@@ -68,17 +68,17 @@ class SortedSetValue(Mapping):
             count_items(path, 1)
 
     def position(self, order: Order) -> int:
-        """How many members come before this place."""
+        """The number of members that sort before `order`, a pair of score and name."""
         root = self.root
         if not isinstance(root, Root):
             assert isinstance(root, Fields)
-            return root.ranked().place_of(order)
+            return root.ranked().rank_of(order)
         path, ranks = self._way(1, order)
-        before: int = ranks.place_of(order)
+        before: int = ranks.rank_of(order)
         return before + sum([node.before(at) for node, at in path])
 
     def listed_fields(self) -> Iterable[bytes]:
-        """From the highest score down, as ZRANDMEMBER lists a whole sorted set in Redis."""
+        """All members from the highest score down, as ZRANDMEMBER lists a whole sorted set in Redis."""
         return self.names(0, len(self), Meter())[::-1]
 
     def _in_redis_order(self) -> list[tuple[bytes, Any]] | None:
@@ -87,30 +87,30 @@ class SortedSetValue(Mapping):
         return self.slice(0, len(self))
 
     def slice(self, start: int, stop: int, meter: Meter | None = None) -> list[tuple[bytes, float]]:
-        """The members from position `start` to before `stop`, with their scores. `meter` counts those of a large sorted
-        set as they are loaded."""
+        """The members with ranks `[start:stop]`, with their scores. `meter` counts the members of a large sorted set as
+        they are loaded."""
         found: list[tuple[bytes, float]] = []
         for ranks, first, end in self._ranks(start, stop, meter):
             found += zip(ranks.members[first:end], ranks.scores[first:end], strict=True)
         return found
 
     def names(self, start: int, stop: int, meter: Meter | None = None) -> list[bytes]:
-        """The same without the scores."""
+        """The members with ranks `[start:stop]`, without their scores."""
         found: list[bytes] = []
         for ranks, first, end in self._ranks(start, stop, meter):
             found += ranks.members[first:end]
         return found
 
     def take(self, start: int, count: int, meter: Meter | None = None) -> list[tuple[bytes, float]]:
-        """Removes and returns `count` members, or as many as there are, from position `start` on, with their scores.
-        `meter` is as for `slice`."""
+        """Removes and returns up to `count` members with their scores, from rank `start` on. `meter` counts the members
+        of a large sorted set as they are loaded."""
         self._change()
         root = self.root
         if isinstance(root, Root):
             found: list[tuple[bytes, float]] = []
             count = min(count, len(root) - start)
             while len(found) < count:
-                path, offset = self.way_to(root, 1, start)
+                path, offset = self.path_to(root, 1, start)
                 ranks: Any = self._db.pages.child(root, 1, *path[-1])
                 taken = ranks.take(offset, offset + count - len(found))
                 count_items(path, -len(taken))
@@ -121,13 +121,13 @@ class SortedSetValue(Mapping):
             assert isinstance(root, Fields)
             found = root.ranked().take(start, start + count)
             root.ranked().log = ()
-        remove = super().pop  # without looking for its place in the order
+        remove = super().pop  # the members are already removed from the score order
         for member, _ in found:
             remove(member)
         return found
 
     def _ranks(self, start: int, stop: int, meter: Meter | None) -> Iterator[tuple[Ranks, int, int]]:
-        """The pages in order with the members from position `start` to before `stop`, and which of theirs these are."""
+        """Yields the pages that hold ranks `[start:stop]`, in order, each with the slice bounds within it."""
         root = self.root
         if not isinstance(root, Root):
             assert isinstance(root, Fields)

@@ -1,15 +1,15 @@
-"""Streams: entries by their id, and what groups of consumers know of them.
+"""The interface through which commands read and change streams and their consumer groups.
 
-A stream is always a tree (`tree`), with two orders of rows.
+A stream is always stored as two trees of rows (`respkv.keyspace.collections.tree`), numbered by `order`:
 
-| order | key                        | row                                                        |
-| ----- | -------------------------- | ---------------------------------------------------------- |
-| 0     | id                         | fields and values in turn                                  |
-| 1     | 0, name of a group         | its number, last id, entries read or nil                   |
-| 1     | 1, number of a group, name | a consumer: when seen, when active, in ms (0: never)       |
-| 1     | 2, number of a group, id   | a pending entry: consumer, when delivered in ms, how often |
+| order | key                   | row                                                                |
+| ----- | --------------------- | ------------------------------------------------------------------ |
+| 0     | id                    | an entry: alternating fields and values                            |
+| 1     | 0, group name         | a group: number, last id, entries read or nil                      |
+| 1     | 1, group number, name | a consumer: seen time, active time (in ms; 0 means never)          |
+| 1     | 2, group number, id   | a pending entry: consumer, delivery time in ms, delivery count     |
 
-An id is milliseconds and a sequence number, each 8 bytes, big endian: so ids are in order as bytes are.
+An id is milliseconds and a sequence number, 8 bytes each, big endian, so ids sort correctly as byte strings.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ COUNT_MAX: Final = (1 << 63) - 1
 """Counters saturate here, so that they fit an integer reply. XNACK FATAL sets a delivery count to this value."""
 _ENTRIES, _GROUPS = 0, 1
 GROUP, CONSUMER, PENDING = b"\0", b"\1", b"\2"
-"""What the keys of the second order begin with."""
+"""The first byte of each kind of key in the tree of groups."""
 
 
 class Entry(NamedTuple):
@@ -39,7 +39,7 @@ class Entry(NamedTuple):
 
 
 class Group(NamedTuple):
-    """`entries_read` None: not known."""
+    """A consumer group. `entries_read` is None if it is unknown."""
 
     name: bytes
     number: int
@@ -54,7 +54,7 @@ class Consumer(NamedTuple):
 
 
 class Pending(NamedTuple):
-    """An entry that a consumer was given and has not acknowledged; `is_free`: it has given it back."""
+    """An entry that was delivered to a consumer and is not acknowledged."""
 
     id: bytes
     consumer: bytes
@@ -63,6 +63,7 @@ class Pending(NamedTuple):
 
     @property
     def is_free(self) -> bool:
+        """Whether XNACK has released the entry from its consumer."""
         return not self.consumer and not self.delivered_ms
 
     @property
@@ -76,7 +77,7 @@ def _number(group: Group) -> bytes:
 
 
 class StreamValue(Collection):
-    """Entries in the order of their ids, and groups of consumers. It may be empty."""
+    """A stream: entries in id order, and consumer groups. Unlike other collections, it may be empty."""
 
     __slots__ = ()
     type = STREAM
@@ -85,7 +86,7 @@ class StreamValue(Collection):
 
     @classmethod
     def page_of(cls, key: bytes, items: Any) -> Page:
-        """`items`: of `content`."""
+        """Builds the root of a stream from the result of `content`, or an empty stream if `items` is empty."""
         root = StreamRoot.new(key)
         if items:
             root.head, *orders = items
@@ -109,17 +110,17 @@ class StreamValue(Collection):
         top = root.tops[order]
         if not top.numbers:
             top.height = 0
-            root.base_bytes = 0  # so that it is written whole
+            root.base_bytes = 0  # the next record must be an image
             root.add_first(top, [], [])
         path, page = self._way(order, key)
         count_items(path, page.put(key, row))
 
     def _remove(self, order: int, key: bytes) -> bool:
-        """Whether it was there."""
+        """Removes a row and returns whether it existed."""
         return bool(self._remove_range(order, key, key, 1))
 
     def _remove_range(self, order: int, start: bytes, end: bytes, limit: int) -> int:
-        """Removes up to `limit` rows from key `start` to `end`, both included; returns how many."""
+        """Removes up to `limit` rows with keys from `start` to `end` inclusive, and returns their number."""
         removed = 0
         while removed < limit and any(self.root.tops[order].counts):
             path, page = self._way(order, start)
@@ -137,7 +138,7 @@ class StreamValue(Collection):
         return removed
 
     def _rows(self, order: int, start: bytes, end: bytes = b"\xff" * 17) -> Iterator[tuple[bytes, Any]]:
-        """The rows from key `start` to `end`, both included. Nothing may be changed meanwhile."""
+        """Yields the rows with keys from `start` to `end` inclusive. The stream must not change meanwhile."""
         if not len(self.root.tops[order]):
             return
         following: Any = start
@@ -151,7 +152,7 @@ class StreamValue(Collection):
             following = _next_bound(path)
 
     def _rows_backwards(self, order: int, start: bytes, end: bytes) -> Iterator[tuple[bytes, Any]]:
-        """The same from `end` to `start`."""
+        """Yields the rows with keys from `end` down to `start` inclusive."""
         top = self.root.tops[order]
         if not len(top):
             return
@@ -165,16 +166,14 @@ class StreamValue(Collection):
                 yield page.keys[at], page.rows[at]
             if not before:
                 return
-            path, offset = self.way_to(self.root, order, before - 1)
+            path, offset = self.path_to(self.root, order, before - 1)
             child = self._db.pages.child(self.root, order, *path[-1])
             assert isinstance(child, Rows)
             page, stop, before = child, offset + 1, before - 1 - offset
 
     def encoded(self, position: Any, count: int) -> tuple[Any, list[bytes]]:
-        """About `count` rows from a position on, each in one piece, and the next position: for digests.
-
-        The first position is 0, and so it is at the end.
-        """
+        """For digests: returns the next cursor and up to `count` encoded rows from the cursor `position` on. A scan
+        starts and ends with cursor 0."""
         order, start = position or (_ENTRIES, FIRST)
         rows = list(islice(self._rows(order, start), count))
         if len(rows) == count:
@@ -205,14 +204,14 @@ class StreamValue(Collection):
         self.root.head[:3] = last_id, max_deleted_id, entries_added
 
     def add(self, entry_id: bytes, fields: list[bytes]) -> None:
-        """`entry_id` is above `last_id`."""
+        """Appends an entry. `entry_id` must be above `last_id`."""
         self._put(_ENTRIES, entry_id, fields)
         head = self.root.head
         head[0] = entry_id
         head[2] = min(head[2] + 1, COUNT_MAX)
 
     def entries(self, start: bytes = ID_MIN, end: bytes = ID_MAX) -> Iterator[Entry]:
-        """From id `start` to `end`, both included."""
+        """Yields the entries with ids from `start` to `end` inclusive."""
         return (Entry(*row) for row in self._rows(_ENTRIES, start, end))
 
     def entries_backwards(self, start: bytes = ID_MIN, end: bytes = ID_MAX) -> Iterator[Entry]:
@@ -223,27 +222,27 @@ class StreamValue(Collection):
         return None if fields is None else Entry(entry_id, fields)
 
     def delete(self, entry_id: bytes) -> bool:
-        """Whether it was there."""
+        """Deletes an entry and returns whether it existed."""
         if not self._remove(_ENTRIES, entry_id):
             return False
         self.root.head[1] = max(self.max_deleted_id, entry_id)
         return True
 
     def count_before(self, entry_id: bytes) -> int:
-        """How many entries have a lower id."""
+        """The number of entries whose id is below `entry_id`."""
         if not len(self.root.tops[_ENTRIES]):
             return 0
         path, page = self._way(_ENTRIES, entry_id)
         return sum(sum(node.counts[:at]) for node, at in path) + bisect_left(page.keys, entry_id)
 
     def trim(self, count: int) -> int:
-        """Removes the first `count` entries, or all if there are fewer; returns how many."""
+        """Removes up to `count` of the oldest entries and returns their number."""
         return self._remove_range(_ENTRIES, ID_MIN, ID_MAX, count) if count > 0 else 0
 
     # --- groups
 
     def groups(self) -> Iterator[Group]:
-        """By name."""
+        """Yields the consumer groups, ordered by name."""
         return (Group(key[1:], *row) for key, row in self._rows(_GROUPS, GROUP, CONSUMER))
 
     def group(self, name: bytes) -> Group | None:
@@ -266,7 +265,7 @@ class StreamValue(Collection):
             self._remove_range(_GROUPS, prefix, prefix + last, 1 << 62)
 
     def consumers(self, group: Group) -> Iterator[Consumer]:
-        """By name."""
+        """Yields the consumers of `group`, ordered by name."""
         prefix = CONSUMER + _number(group)  # a name has no length limit, so no key is an upper bound
         rows = takewhile(lambda item: item[0].startswith(prefix), self._rows(_GROUPS, prefix))
         return (Consumer(key[5:], *row) for key, row in rows)
@@ -279,7 +278,7 @@ class StreamValue(Collection):
         self._put(_GROUPS, CONSUMER + _number(group) + consumer.name, list(consumer[1:]))
 
     def delete_consumer(self, group: Group, name: bytes) -> int:
-        """Its pending entries go as well: how many those were."""
+        """Deletes a consumer and its pending entries, and returns the number of those entries."""
         pending = [each.id for each in self.pending(group) if each.owner == name]
         for entry_id in pending:
             self.acknowledge(group, entry_id)
@@ -287,7 +286,7 @@ class StreamValue(Collection):
         return len(pending)
 
     def pending(self, group: Group, start: bytes = ID_MIN, end: bytes = ID_MAX) -> Iterator[Pending]:
-        """By id, from `start` to `end`, both included."""
+        """Yields the pending entries of `group` with ids from `start` to `end` inclusive."""
         prefix = PENDING + _number(group)
         return (Pending(key[5:], *row) for key, row in self._rows(_GROUPS, prefix + start, prefix + end))
 
@@ -300,23 +299,23 @@ class StreamValue(Collection):
         self._put(_GROUPS, PENDING + _number(group) + pending.id, row)
 
     def acknowledge(self, group: Group, entry_id: bytes) -> bool:
-        """Whether it was pending."""
+        """Removes an entry from the pending entries of `group`, and returns whether it was pending."""
         return self._remove(_GROUPS, PENDING + _number(group) + entry_id)
 
     def is_done(self, entry_id: bytes) -> bool:
-        """Whether all groups have read and acknowledged it."""
+        """Whether every group has read and acknowledged the entry."""
         return all(
             entry_id <= group.last_id and self.pending_entry(group, entry_id) is None for group in list(self.groups())
         )
 
     def forget(self, entry_id: bytes) -> None:
-        """No group has it pending any more."""
+        """Removes an entry from the pending entries of every group."""
         for group in list(self.groups()):
             self.acknowledge(group, entry_id)
 
 
 def _next_bound(path: Path) -> Any:
-    """The least key of the next page; None behind the last one."""
+    """The lower bound of the page after the one at the end of `path`; None for the last page."""
     for node, at in reversed(path):
         if at + 1 < len(node):
             return node.bounds[at + 1]

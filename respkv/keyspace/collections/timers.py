@@ -1,13 +1,13 @@
-"""Fields of hashes that expire.
+"""The expiry of hash fields.
 
-No reader ever sees a field that has expired. A hash knows when its first field expires, or a time before that
-(`Page.due_ms`). From then on nobody reads it as a whole before its expired fields are removed, which takes an entry. To
-commands that name their fields (`Db.collection` not `whole`) one that has expired is absent, and only outside of a run,
-where no entry tells the next leader of it, somebody has to wait.
+No reader ever sees an expired field. A hash knows a time at or before its first field expiry (`Page.due_ms`). After
+that time, the hash cannot be read as a whole until its expired fields are removed, which needs a log entry. A command
+that names its fields (`Db.collection` with `whole=False`) treats an expired field as absent. Outside a write
+transaction it raises `InDoubt` for such a field, because no entry would tell the next leader of the expiry.
 
-What nobody asks for is removed as expired keys are: each such hash has a *timer*, a record whose expiry is that time
-(`respkv.keyspace.system`). Where a timer is wrong, as the hash was replaced, it is set right when it rings. So many
-fields may expire at once that a timer has to ring again for the others.
+Fields that are never read are removed by active expiry, like keys. Each hash with field expiries has a *timer*: a
+hidden record that expires at `due_ms` (`respkv.keyspace.system`). A timer that is out of date, because its hash was
+replaced, is corrected when it fires. If many fields expire at once, the timer fires repeatedly.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from respkv.storage.batch import GONE
 from respkv.storage.record import Record
 
 FIELDS_MAX: Final = 30_000
-"""So many are looked at in one go where nobody waits for it. That takes about 10 ms."""
+"""The number of fields that active expiry examines in one step, which takes about 10 ms."""
 
 
 def without_expired(db: CollectionOwner, key: bytes, root: Page) -> Page | None:
-    """The hash under `key` without the fields that have expired; None if those are all.
+    """Removes the expired fields of the hash under `key`. Returns its root, or None if no field is left.
 
     Raises:
-        InDoubt: this is not a run.
+        InDoubt: no write transaction is open.
     """
     if db.batch is None:
         raise InDoubt
@@ -43,22 +43,22 @@ def without_expired(db: CollectionOwner, key: bytes, root: Page) -> Page | None:
 
 
 def _remove(db: CollectionOwner, value: HashValue, fields_max: int) -> int:
-    """As `HashValue.remove_expired`. Returns how many fields it has looked at."""
-    removed, looked = value.remove_expired(fields_max)
+    """Calls `HashValue.remove_expired` and reports the keyspace events. Returns the number of fields examined."""
+    removed, examined = value.remove_expired(fields_max)
     if removed:
         db.notify(HASH_EVENT, b"hexpired", value.key)
         if not len(value):
             db.notify(GENERIC, b"del", value.key)
-    return looked
+    return examined
 
 
 def ring(db: CollectionOwner, key: bytes, fields_max: int) -> int:
-    """The timer of the hash under `key` has expired: removes fields, and sets the timer anew. Returns how many
-    fields it has looked at."""
+    """Handles the expired timer of the hash under `key`: removes expired fields and resets the timer. Returns the
+    number of fields examined."""
     value = db.collection(HashValue, key, whole=False) if db.type_of(key) == HASH else None
-    looked = 0
+    examined = 0
     if value is not None and 0 < value.root.due_ms <= db.now_ms:
-        looked = _remove(db, value, fields_max)
+        examined = _remove(db, value, fields_max)
     due_ms = 0 if value is None else value.root.due_ms
     db.written.changes[timer_key(key)] = Record(TYPE, due_ms, b"") if due_ms else GONE
-    return looked
+    return examined

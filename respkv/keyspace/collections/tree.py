@@ -1,20 +1,21 @@
-"""Large collections: trees of pages.
+"""Large collections, stored as counted B+ trees of pages.
 
-Under the collection's key lies a `Root`. It has an order in which the items lie (a sorted set has two: by field, and by
-score), and for each the top `Node` of a tree. A node lists its children: the least that each may hold, the number under
-which it is stored, how many items there are below it, and when the first of them expires. The lowest nodes' children
-are pages of items. So a position is found as fast as a field, and a change touches a page, its node, and the root.
+A `Root` is stored under the collection's key. It holds the top `Node` of one tree per *order* of the items: a sorted
+set has two (by field checksum and by score), as has a stream, and the other types have one. For each child, a node
+lists its lower bound, its page number, the number of items below it, and the earliest expiry among them. So finding an
+item by position is as fast as by field, and a change touches one leaf page and its ancestors.
 
-| record | value                                     | operations                                  |
+| record | image                                     | operations                                  |
 | ------ | ----------------------------------------- | ------------------------------------------- |
-| root   | `[id, last number, node...]`              | last number, and those of each node         |
+| root   | `[id, last number, node...]`              | last number, then each top node's list      |
 | node   | `[height, bounds, numbers, counts, dues]` | `[at, count, due]`, or `[at, removed, ...]` |
 
-Behind `removed` stand the four lists for the children that come in the place of so many. At height 0 the children are
-pages of items. The id is random. Children are stored under `part_key(id, number)` (`respkv.keyspace.system`), and the
-name of the collection's key as number 0.
+In the second operation, `removed` is followed by the four lists for the children that replace the removed ones. The
+children of a node of height 0 are leaf pages, which hold the items. The id is random. Children are stored under
+`part_key(id, number)` (`respkv.keyspace.system`), and number 0 holds the collection's key.
 
-While commands run only counts change. What has become too large is cut when the run ends, and what is empty goes.
+While commands execute, only the counts in the nodes change. Pages are split, merged and removed when the write
+transaction ends.
 """
 
 from __future__ import annotations
@@ -34,10 +35,10 @@ from respkv.storage.record import Record
 
 _decode_root = msgspec.msgpack.Decoder(list[Any]).decode
 
-NEAR: Final = 16
-"""So many children at each end are looked at before all are added up."""
+END_SCAN_CHILDREN: Final = 16
+"""The number of children at each end that `Node.find` scans before it computes prefix sums."""
 Path = list[tuple["Node", int]]
-"""The nodes from the top to a page of items, and the place of the next one in each."""
+"""The nodes from the top of a tree to a leaf page, each with the index of the child taken."""
 
 
 def _bounds(values: list[Any]) -> list[Bound]:
@@ -45,13 +46,14 @@ def _bounds(values: list[Any]) -> list[Bound]:
 
 
 class Node(Page):
-    """The children of a part of the tree.
+    """An interior page of a tree.
 
-    dues     `due_ms` of each
-    items    in or below all of them
-    ends     up to the end of each child, how many items there are; empty until it is wanted
-    most     the same as of an earlier time, since when no child has got more; or empty
-    changed  which of them the run has changed, and how many items each had before
+    Attributes:
+        bounds, numbers, counts, dues: each child's lower bound, page number, item count and `due_ms`.
+        items: the total number of items below this node.
+        ends: the prefix sums of `counts`; empty until they are needed.
+        earlier_ends: earlier prefix sums, valid while no count has increased; empty otherwise.
+        changed: the index of each child that the write transaction has changed, with its previous count.
     """
 
     item_bytes = 100
@@ -63,7 +65,7 @@ class Node(Page):
     dues: list[int]
     items: int = 0
     ends: list[int] = field(default_factory=list)
-    most: list[int] = field(default_factory=list)
+    earlier_ends: list[int] = field(default_factory=list)
     changed: dict[int, int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -74,50 +76,50 @@ class Node(Page):
         return len(self.numbers)
 
     def find(self, position: int) -> tuple[int, int]:
-        """The place of the child with the item at this position, and the item's position there. What is behind the last
-        item belongs to the last child."""
+        """The index of the child that holds the item at `position`, and the item's position within that child. A
+        position past the end belongs to the last child."""
         counts = self.counts
         if position < counts[0]:
             return 0, position
         if position >= self.items - counts[-1]:
             return len(counts) - 1, position - self.items + counts[-1]
-        if not self.ends:  # who takes from an end does so again and again, and leaves empty children there
+        if not self.ends:  # repeated pops from one end leave empty children there
             rest = position
-            for at, count in enumerate(counts[:NEAR]):
+            for at, count in enumerate(counts[:END_SCAN_CHILDREN]):
                 if rest < count:
                     return at, rest
                 rest -= count
             rest = position - self.items
-            for at in range(len(counts) - 1, max(len(counts) - 1 - NEAR, 0), -1):
+            for at in range(len(counts) - 1, max(len(counts) - 1 - END_SCAN_CHILDREN, 0), -1):
                 rest += counts[at]
                 if rest >= 0:
                     return at, rest
-        ends = self.ends or self._add_up()
+        ends = self.ends or self._compute_ends()
         at = bisect_right(ends, position)
         return at, position - ends[at - 1]
 
     def pick(self, rng: random.Random) -> int:
-        """The place of a child, so that each item below is equally likely. Adding up what the children have is put off
-        until half of that is gone: till then some picks are made in vain."""
-        if not self.most or self.most[-1] > 2 * self.items:
-            self.most = list(accumulate(self.counts))
-        most = self.most
+        """The index of a random child, weighted by its item count. It uses rejection sampling on earlier prefix sums,
+        and recomputes them only when half of the items are gone."""
+        if not self.earlier_ends or self.earlier_ends[-1] > 2 * self.items:
+            self.earlier_ends = list(accumulate(self.counts))
+        earlier_ends = self.earlier_ends
         while True:
-            position = int(rng.random() * most[-1])
-            at = bisect_right(most, position)
-            if position < self.counts[at] + (most[at - 1] if at else 0):
+            position = int(rng.random() * earlier_ends[-1])
+            at = bisect_right(earlier_ends, position)
+            if position < self.counts[at] + (earlier_ends[at - 1] if at else 0):
                 return at
 
     def before(self, at: int) -> int:
-        """How many items there are before the child at this place."""
-        return (self.ends or self._add_up())[at - 1] if at else 0
+        """The number of items before child number `at`."""
+        return (self.ends or self._compute_ends())[at - 1] if at else 0
 
-    def _add_up(self) -> list[int]:
+    def _compute_ends(self) -> list[int]:
         self.ends = list(accumulate(self.counts))
         return self.ends
 
     def replace(self, at: int, removed: int, bounds: list[Bound], numbers: list[int], children: list[Page]) -> None:
-        """Puts other children in the place of so many from `at` on."""
+        """Replaces `removed` children, from index `at` on, with `children`."""
         counts = [items_in(child) for child in children]
         dues = [child.due_ms for child in children]
         self.note((at, removed, bounds, numbers, counts, dues))
@@ -129,10 +131,10 @@ class Node(Page):
         end = at + removed
         self.bounds[at:end], self.numbers[at:end] = bounds, numbers
         self.counts[at:end], self.dues[at:end] = counts, dues
-        self.items, self.ends, self.most = sum(self.counts), [], []
+        self.items, self.ends, self.earlier_ends = sum(self.counts), [], []
 
-    def tell(self, at: int, due_ms: int) -> None:
-        """Has what is told of the child at this place written."""
+    def log_child(self, at: int, due_ms: int) -> None:
+        """Sets the earliest expiry of child number `at`, and adds its count and expiry to the next delta."""
         self.dues[at] = due_ms
         self.note((at, self.counts[at], due_ms))
 
@@ -162,7 +164,7 @@ class Node(Page):
             else:
                 removed, bounds, *lists = rest
                 self._splice(at, removed, _bounds(bounds), *lists)
-        self.items, self.ends, self.most = sum(self.counts), [], []
+        self.items, self.ends, self.earlier_ends = sum(self.counts), [], []
         self.due_ms = earliest(self.dues)
 
     def absorb(self, other: Page) -> None:
@@ -184,7 +186,7 @@ class Node(Page):
 
 
 def count_items(path: Path, difference: int) -> None:
-    """A page at the end of `path` has changed, and has so many more items."""
+    """Marks the leaf page at the end of `path` as changed, and adds `difference` to the counts along the path."""
     for node, at in path:
         counts, changed = node.counts, node.changed
         if at not in changed:
@@ -194,22 +196,25 @@ def count_items(path: Path, difference: int) -> None:
             node.items += difference
             if node.ends:
                 node.ends = []
-            if difference > 0 and node.most:
-                node.most = []
+            if difference > 0 and node.earlier_ends:
+                node.earlier_ends = []
 
 
 def items_in(page: Page) -> int:
-    """How many items of the collection are in or below a page."""
+    """The number of the collection's items in or below `page`."""
     return page.items if isinstance(page, Node) else len(page)
 
 
 class Root(Page):
-    """Of a large collection.
+    """The root page of a large collection.
 
-    tops         the top node for each order
-    parts        the pages below them that are in memory, by their numbers
-    older        those that were not used lately (`respkv.keyspace.collections.memory`)
-    older_bytes  what is counted for these
+    Attributes:
+        family: the collection's id.
+        last: the highest page number assigned so far.
+        tops: the top node of each tree.
+        parts: the cached pages below the top nodes, by page number.
+        older: the cached pages in the older generation (`respkv.keyspace.collections.memory`).
+        older_bytes: the accounted size of `older`.
     """
 
     family: bytes
@@ -226,12 +231,12 @@ class Root(Page):
     def __len__(self) -> int:
         return self.tops[0].items
 
-    def under(self, key: bytes) -> Root:
+    def rekeyed(self, key: bytes) -> Root:
         return Root(self.type & ~PARTED, key, self.family, self.last, self.tops)
 
     @property
     def memory_bytes(self) -> int:
-        return PAGE_BYTES + 5 * (self.base_bytes + self.delta_bytes)  # what it lists are small ints
+        return PAGE_BYTES + 5 * (self.base_bytes + self.delta_bytes)  # its lists hold small integers
 
     def next_number(self) -> int:
         self.last += 1
@@ -242,7 +247,8 @@ class Root(Page):
         return encode([self.family, self.last, *[top.as_list() for top in self.tops]])
 
     def take_log(self) -> bytes:
-        """A new number is told even if nothing else has changed here: it must never be given again."""
+        """Returns and clears the next delta. A new page number is written even if nothing else has changed, because it
+        must never be assigned again."""
         logs, has_numbers, self.log = [top.log for top in self.tops], bool(self.log), ()
         for top in self.tops:
             top.log = ()

@@ -1,7 +1,7 @@
-"""Collections as commands see them, whatever the size: what all types have in common, and those with fields.
+"""The base classes of the collections that commands use. They hide whether a collection is one page or a tree.
 
-`Db.collection` finds one, and `Db.changing` also makes one; what is empty goes by itself. Each type has a module of its
-own.
+`Db.collection` finds a collection, and `Db.changing` also creates one. A collection that becomes empty deletes its key.
+Each type has its own module.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from respkv.keyspace.values import PARTED
 from respkv.reply_limit import Meter
 from respkv.storage.batch import Batch
 
-WAYS_UNCHECKED: Final = 16
-"""Not each look for an item is worth a look at the clock (`respkv.keyspace.suspension`)."""
+LOOKUPS_PER_CHECK: Final = 16
+"""The number of tree lookups per call of `Suspender.check`, which reads the clock."""
 
 
 C = TypeVar("C", bound="Collection")
@@ -50,15 +50,15 @@ class CollectionOwner(Protocol):
 
 
 class Collection:
-    """What the live key `key` holds. `root`: its only page, or the root of a tree."""
+    """The collection stored under the live key `key`. `root` is its only page, or the root of its tree."""
 
-    __slots__ = ("_changes", "_db", "key", "root")
+    __slots__ = ("_db", "_is_open", "key", "root")
     type: ClassVar[int]
     may_be_empty: ClassVar[bool] = False
 
     def __init__(self, db: CollectionOwner, key: bytes, root: Page) -> None:
         self._db = db
-        self._changes = False
+        self._is_open = False
         self.key = key
         self.root = root
 
@@ -67,11 +67,11 @@ class Collection:
 
     @classmethod
     def page_of(cls, key: bytes, items: Any) -> Page:
-        """A page with `items`: a list, a dict of values or of scores, or members."""
+        """Builds a page from `items`: list items, set members, or a dict of values or scores."""
         raise NotImplementedError
 
     def content(self) -> Any:
-        """All items, for `page_of`."""
+        """All items, in the form that `page_of` accepts."""
         raise NotImplementedError
 
     def items(self) -> Iterable[tuple[bytes, Any]]:
@@ -79,32 +79,32 @@ class Collection:
         return ()
 
     def _change(self) -> None:
-        """Something is about to be changed."""
-        if not self._changes:
-            self._changes = True
+        """Registers the collection with the write transaction. Call this before every change."""
+        if not self._is_open:
+            self._is_open = True
             self._db.open_collection(self.key, self.root)
 
     def _removed(self) -> None:
-        """Something was removed: without items there is no key, until something is put into it again."""
+        """Deletes the key if the collection has become empty. A later insert creates it again."""
         if not len(self.root):
             self._db.delete(self.key)
             self.root = self.page_of(self.key, ())
-            self._changes = False
+            self._is_open = False
 
-    def _way(self, order: int, place: Bound) -> tuple[Path, Any]:
-        """The way to the page that has the item with this place in an order, if it is there, and the page. A small
-        collection is a single page."""
+    def _way(self, order: int, target: Bound) -> tuple[Path, Any]:
+        """Descends tree number `order` to the leaf page whose range contains `target`. Returns the path and the page;
+        for a small collection, an empty path and its only page."""
         root: Any = self.root
         path: Path = []
         if not root.type & PARTED:
             return path, root
         pages = self._db.pages
-        pages.ways += 1
-        if not pages.ways % WAYS_UNCHECKED:
+        pages.lookups += 1
+        if not pages.lookups % LOOKUPS_PER_CHECK:
             pages.check()
         node = root.tops[order]
         while True:
-            at = bisect_right(node.bounds, place, 1) - 1
+            at = bisect_right(node.bounds, target, 1) - 1
             path.append((node, at))
             child = root.parts.get(node.numbers[at])
             if child is None:
@@ -113,10 +113,10 @@ class Collection:
                 return path, child
             node = child
 
-    # --- large ones
+    # --- large collections
 
-    def way_to(self, root: Root, order: int, position: int) -> tuple[Path, int]:
-        """The way to the page with the item at this position, and the position there."""
+    def path_to(self, root: Root, order: int, position: int) -> tuple[Path, int]:
+        """The path to the leaf page that holds the item at `position`, and the item's position within that page."""
         path: Path = []
         node: Any = root.tops[order]
         while True:
@@ -128,8 +128,9 @@ class Collection:
             node = self._db.pages.child(root, order, node, at) if child is None else child
 
     def _pages(self, root: Root, order: int, start: int = 0) -> Iterator[tuple[Any, int]]:
-        """The pages with the items, from the one on with the item at position `start`, and its position there."""
-        path, offset = self.way_to(root, order, start)
+        """Yields the leaf pages from the one that holds position `start` on, each with the offset of its first wanted
+        item."""
+        path, offset = self.path_to(root, order, start)
         yield self._db.pages.child(root, order, *path[-1]), offset
         while path:
             node, at = path.pop()
@@ -145,7 +146,7 @@ class Collection:
 
 
 class Mapping(Collection):
-    """What hashes, sets and sorted sets have in common: a value for each field, by its checksum."""
+    """The base of hashes, sets and sorted sets: a map from fields to values, partitioned by the fields' checksums."""
 
     __slots__ = ()
 
@@ -157,7 +158,7 @@ class Mapping(Collection):
         return self.items()
 
     def get(self, field: bytes) -> Any:
-        """None if it is not there."""
+        """The value of `field`; None if it is absent."""
         root: Any = self.root
         return (self._way(0, crc32(field))[1] if type(root) is Root else root).data.get(field)
 
@@ -165,7 +166,7 @@ class Mapping(Collection):
         return self.get(field) is not None
 
     def put(self, field: bytes, value: Any) -> bool:
-        """Whether it is new."""
+        """Sets `field` and returns whether it is new."""
         path, page = self._way(0, crc32(field))
         before = page.data.get(field)
         if before is True:  # a member of a set
@@ -180,11 +181,11 @@ class Mapping(Collection):
         return before is None or bool(has_expired)
 
     def _has_expired(self, expiries: dict[bytes, int], field: bytes) -> bool:
-        """Whether it is there no more for any command, though it is not removed yet."""
+        """Whether `field` has expired, although it is not removed yet."""
         return 0 < expiries.get(field, 0) <= self._db.now_ms
 
     def pop(self, field: bytes) -> Any:
-        """Removes a field, and returns its value; None if it is not there."""
+        """Removes `field` and returns its value; None if it is absent."""
         path, page = self._way(0, crc32(field))
         value = page.data.get(field)
         if page.expiries and self._has_expired(page.expiries, field):
@@ -202,7 +203,7 @@ class Mapping(Collection):
         return value
 
     def items(self) -> Iterable[tuple[bytes, Any]]:
-        """All fields and values, in no particular order. Nothing may be changed meanwhile."""
+        """All fields and values, in no particular order. The collection must not change meanwhile."""
         root = self.root
         if isinstance(root, Root):
             return (item for page, _ in self._pages(root, 0) for item in page.data.items())
@@ -217,7 +218,7 @@ class Mapping(Collection):
         return root.data
 
     def listed_fields(self) -> Iterable[bytes]:
-        """`fields` for a reply, in Redis's order where it has one. Raises RespError at the reply size limit."""
+        """All fields for a reply, in Redis's order where it defines one. Raises RespError at the reply size limit."""
         root = self.root
         if not isinstance(root, Root):
             return self.fields()
@@ -229,7 +230,7 @@ class Mapping(Collection):
         return fields
 
     def pick(self, rng: random.Random) -> bytes:
-        """A field, each equally likely."""
+        """A uniformly random field."""
         root = self.root
         page: Any = root.tops[0] if isinstance(root, Root) else root
         while type(page) is Node:
@@ -238,7 +239,7 @@ class Mapping(Collection):
         return field
 
     def pick_several(self, count: int, rng: random.Random) -> list[bytes]:
-        """So many different fields, or all if there are fewer."""
+        """`count` distinct random fields, or all fields if there are fewer."""
         if count == 1:
             return [self.pick(rng)]
         total = len(self)
@@ -254,7 +255,7 @@ class Mapping(Collection):
         return rng.sample(list(self.fields()), count)
 
     def pick_repeatedly(self, count: int, rng: random.Random) -> list[bytes]:
-        """So many fields, each of them any one. Raises RespError at the reply size limit."""
+        """`count` random fields, possibly repeated. Raises RespError at the reply size limit."""
         meter = Meter()
         if isinstance(self.root, Root) and count * 8 < len(self):
             return [meter.add(self.pick(rng)) for _ in range(count)]
@@ -266,7 +267,7 @@ class Mapping(Collection):
         return found
 
     def listed_scan(self, cursor: int, count: int) -> tuple[int, list[tuple[bytes, Any]]]:
-        """`scan` for a reply, in Redis's order where it has one. Raises RespError at the reply size limit."""
+        """Like `scan`, for a reply: in Redis's order where it defines one. Raises RespError at the reply size limit."""
         ordered = None if cursor else self._in_redis_order()
         return self.scan(cursor, count, Meter()) if ordered is None else (0, ordered)
 
@@ -275,10 +276,11 @@ class Mapping(Collection):
         return None
 
     def scan(self, cursor: int, count: int, meter: Meter | None = None) -> tuple[int, list[tuple[bytes, Any]]]:
-        """The next cursor (0 at the end), and about `count` items from `cursor` on: a small collection as a whole.
+        """Returns the next cursor (0 at the end) and about `count` items from `cursor` on. A small collection is
+        returned whole.
 
-        What is there from the first to the last call comes at least once: a cursor is the checksum from which on fields
-        are wanted, and that never changes.
+        An item that exists from the first to the last call is returned at least once: the cursor is a lower bound for
+        field checksums, which never change.
         """
         root = self.root
         if not isinstance(root, Root):
@@ -299,12 +301,12 @@ class Mapping(Collection):
     def _from(self, cursor: int) -> list[tuple[bytes, Any]]:
         return [item for item in self.items() if crc32(item[0]) >= cursor]
 
-    def _page_from(self, root: Root, mark: int) -> tuple[Fields, int | None]:
-        """The page for fields with this checksum, and the least one of the next page."""
+    def _page_from(self, root: Root, checksum: int) -> tuple[Fields, int | None]:
+        """The leaf page for fields with this checksum, and the lower bound of the next page, if there is one."""
         following: Any = None
         node = root.tops[0]
         while True:
-            at = bisect_right(node.bounds, mark, 1) - 1
+            at = bisect_right(node.bounds, checksum, 1) - 1
             if at + 1 < len(node):
                 following = node.bounds[at + 1]
             child = self._db.pages.child(root, 0, node, at)

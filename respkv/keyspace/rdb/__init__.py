@@ -1,14 +1,14 @@
-"""Redis's RDB format: single values as DUMP answers and RESTORE takes them, and what whole files are made of.
+"""Redis's RDB format: the payloads of DUMP and RESTORE, and the values of which RDB files consist.
 
-| bytes | of a payload |                                                                                |
-| ----- | ------------ | ------------------------------------------------------------------------------ |
-| 1     | code         | of the value's type and of how it is written: `respkv.keyspace.rdb.values`     |
-|       | value        |                                                                                |
-| 2     | version      | of the format, little endian: we write 10 (Redis 7.0), 12 (7.4) for a hash     |
-|       |              | with fields that expire, 14 (8.8) for a stream with entries that XNACK left    |
-| 8     | checksum     | CRC-64 (Jones) of all before it, little endian                                 |
+| bytes | field    | meaning                                                           |
+| ----- | -------- | ----------------------------------------------------------------- |
+| 1     | code     | the value's type and encoding (`respkv.keyspace.rdb.values`)      |
+|       | value    |                                                                   |
+| 2     | version  | the RDB version, little endian                                    |
+| 8     | checksum | CRC-64 (Jones) of all preceding bytes, little endian              |
 
-We read versions up to 14, and 80 to 82 (Valkey 9 and later).
+We write version 10 (Redis 7.0). The exceptions are 12 (Redis 7.4) for a hash with field expiries, and 14 (Redis 8.8)
+for a stream with entries that XNACK has released. We read versions up to 14, and 80 to 82 (Valkey 9 and later).
 """
 
 from __future__ import annotations
@@ -33,36 +33,36 @@ _VERSIONS: Final = frozenset((*range(15), *range(80, 83)))
 _LIBRARY: Final = b"\xf5"
 _FOOTER: Final = struct.Struct("<HQ")
 OVERHEAD_BYTES: Final = 1 + _FOOTER.size
-"""What a payload has beside the value."""
+"""The size of a payload, excluding its value."""
 
 crc64: Final = mkCrcFun(0x1AD93D23594C935A9, initCrc=0, rev=True, xorOut=0)
 
 
 class BadChecksum(Exception):
-    """The footer does not belong to the payload, or is that of a version we do not know."""
+    """The payload's checksum is wrong, or its RDB version is unknown."""
 
 
 def dump(value_type: int, content: Any, expiries: dict[bytes, int] | None = None) -> bytes:
-    """The payload of a value: `encode_value`."""
+    """Encodes a value as a DUMP payload. The arguments are those of `encode_value`."""
     code, body = encode_value(value_type, content, expiries)
     return with_footer([bytes((code,)), body], _VERSIONS_OF_CODES.get(code, VERSION))
 
 
 def with_footer(parts: list[bytes], version: int = VERSION) -> bytes:
-    """The payload that begins with these parts."""
+    """Joins `parts` and appends the version and the checksum."""
     head = b"".join((*parts, version.to_bytes(2, "little")))
     return head + crc64(head).to_bytes(8, "little")
 
 
 def version_of(payload: bytes) -> int:
-    """That of its format."""
+    """The RDB version in a payload's footer."""
     return int(_FOOTER.unpack_from(payload, len(payload) - _FOOTER.size)[0])
 
 
 def _without_footer(
     payload: bytes, value_bytes_max: int, items_max: int = UNLIMITED, check: Check = never_suspend
 ) -> Reader:
-    """Raises BadChecksum."""
+    """Verifies the footer and returns a reader for the rest of the payload. Raises BadChecksum."""
     end = len(payload) - _FOOTER.size
     if end < 0:
         raise BadChecksum
@@ -73,12 +73,12 @@ def _without_footer(
 
 
 def dump_libraries(codes: Iterable[bytes]) -> bytes:
-    """The payload of libraries of functions."""
+    """Encodes the sources of function libraries as a FUNCTION DUMP payload."""
     return with_footer([_LIBRARY + encode_string(code) for code in codes])
 
 
 def load_libraries(payload: bytes, value_bytes_max: int) -> list[bytes]:
-    """The inverse of `dump_libraries`. Raises BadChecksum and BadFormat."""
+    """Decodes a FUNCTION DUMP payload to the sources of its libraries. Raises BadChecksum and BadFormat."""
     source, codes = _without_footer(payload, value_bytes_max), []
     while source.at < len(payload) - _FOOTER.size:
         if source.take(1) != _LIBRARY:
@@ -88,11 +88,11 @@ def load_libraries(payload: bytes, value_bytes_max: int) -> list[bytes]:
 
 
 def load(payload: bytes, value_bytes_max: int, items_max: int = UNLIMITED, check: Check = never_suspend) -> Value:
-    """The inverse of `dump`. `check` is called from time to time and may suspend the command.
+    """Decodes a DUMP payload. `check` is called periodically and may suspend the command.
 
     Raises:
-        BadChecksum
-        BadFormat: also for an empty collection.
+        BadChecksum: the footer is invalid.
+        BadFormat: the value is malformed, or is an empty collection.
         TooLarge: a kind of BadFormat, for more than `value_bytes_max` bytes or `items_max` packed elements.
     """
     source = _without_footer(payload, value_bytes_max, items_max, check)

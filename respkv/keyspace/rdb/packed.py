@@ -1,15 +1,15 @@
-"""The compact forms in which Redis keeps small collections, and writes them as one string.
+"""The compact encodings in which Redis stores small collections. In RDB, each is written as one string.
 
-| form     | since | head                                          | entries                                        |
+| encoding | since | header                                        | each entry                                     |
 | -------- | ----- | --------------------------------------------- | ---------------------------------------------- |
 | listpack | 7.0   | u32 bytes, u16 entries                        | code, item, length of both                     |
-| ziplist  | 2.2   | u32 bytes, u32 place of the last, u16 entries | length of the entry before, code, item         |
-| intset   | 2.2   | u32 bytes of an integer, u32 integers         | integers in order                              |
+| ziplist  | 2.2   | u32 bytes, u32 tail offset, u16 entries       | length of the previous entry, code, item       |
+| intset   | 2.2   | u32 bytes per integer, u32 integers           | an integer, in ascending order                 |
 | zipmap   | 2.0   | u8 pairs                                      | length, field, length, u8 unused bytes, value  |
 
-All but the intset end with 0xFF. Integers are little endian where nothing else is said. 65,535 entries, or 254 pairs,
-stand for any number from there on. Every function raises `BadFormat` for what Redis would refuse, and
-a parser does so as soon as it finds more than `items_max` elements.
+All but the intset end with 0xFF. Integers are little endian unless stated otherwise. A count of 65,535 entries, or of
+254 pairs, means that many or more. Every function raises `BadFormat` for input that Redis would reject, and a parser
+also does so as soon as it finds more than `items_max` elements.
 
 Each listpack entry ends with its own length, the back-length. For entries of exactly 2^14 - 1, 2^21 - 1 and 2^28 - 1
 bytes there are two encodings: Redis 7.0 pads the back-length with a leading zero byte, and Redis 8.8 and Valkey 9.1 do
@@ -33,7 +33,7 @@ _INTSET: Final = Struct("<II")
 _INTSET_CODES: Final = {2: "<h", 4: "<i", 8: "<q"}
 _LISTPACK_INTEGERS: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}  # code to bytes
 _ZIPLIST_INTEGERS: Final = {0xC0: 2, 0xD0: 4, 0xE0: 8, 0xF0: 3, 0xFE: 1}
-_LONG_ENTRY: Final = 254  # a ziplist has the length of such an entry behind this byte
+_LONG_ENTRY: Final = 254  # in a ziplist, a 32-bit length of the previous entry follows this byte
 _PADDED_LENGTHS: Final = frozenset((1 << bits) - 1 for bits in (14, 21, 28))
 UNPORTABLE_ITEM_BYTES: Final = frozenset(length - 5 for length in _PADDED_LENGTHS)
 """The lengths of the strings whose listpack entries have two encodings."""
@@ -50,7 +50,8 @@ def unpack(source: Reader, parse: Parse) -> list[bytes]:
 
 
 def reserve(source: Reader, parse: Parse) -> Callable[[], list[bytes]]:
-    """Reads such a string and charges its elements to `source.room_items`; the returned function parses it.
+    """Reads a string that holds a compact encoding, charges its elements to `source.room_items`, and returns a function
+    that parses it.
 
     Parsing is slow, so a value of many strings reserves all of them first. Raises `TooLarge`.
     """
@@ -157,7 +158,7 @@ def _listpack_entry(item: bytes, padded: bool) -> bytes:
 
 
 def _number(item: bytes) -> int | None:
-    """None if `item` is no integer of 64 bits in its canonical spelling."""
+    """Parses `item` as an integer; None if it is not the canonical spelling of a 64-bit integer."""
     if len(item) > 20 or not item.removeprefix(b"-").isdigit():
         return None
     number = int(item)
@@ -222,7 +223,7 @@ def intset(data: bytes, items_max: int = UNLIMITED) -> list[bytes]:
 
 
 def zipmap(data: bytes, items_max: int = UNLIMITED) -> list[bytes]:
-    """Fields and values in turn."""
+    """Parses a zipmap into alternating fields and values."""
     last = len(data) - 1
     if last < 1 or data[last] != _END:
         raise BadFormat

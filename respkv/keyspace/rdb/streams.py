@@ -1,20 +1,22 @@
 """Streams in the RDB format.
 
-| part                       | written as                                                                            |
-| -------------------------- | ------------------------------------------------------------------------------------- |
-| nodes                      | count, each its first id and a listpack of entries                                    |
-| head                       | entries, last id; since 7.0 first id, greatest deleted id, entries ever added         |
-| groups                     | count, each name, last id, entries read (since 7.0), what is pending, consumers       |
-| what is pending in a group | count, each id, when delivered (ms), how often                                        |
-| consumers                  | count, each name, when seen (ms), when active (ms, since 7.2), count, pending ids     |
-| released                   | since 8.8: count, ids that are pending in the group and no consumer has (XNACK)       |
-| producers                  | since 8.6, behind all groups: what XADD knows of entries that are not to come twice   |
+| section         | contents                                                                                     |
+| --------------- | -------------------------------------------------------------------------------------------- |
+| nodes           | count; for each, its first id and a listpack of entries                                      |
+| metadata        | length, last id; since 7.0 also first id, greatest deleted id, entries ever added            |
+| groups          | count; for each, name, last id, entries read (since 7.0), pending entries, consumers         |
+| pending entries | count; for each, id, delivery time (ms), delivery count                                      |
+| consumers       | count; for each, name, seen time (ms), active time (ms, since 7.2), count, pending ids       |
+| released        | since 8.8: count, ids that are pending in the group but have no consumer (XNACK)             |
+| producers       | since 8.6, after all groups: the state of XADD's idempotent producers                        |
 
-Ids in a head are two lengths, others 16 bytes. Times are 64 bits, little endian. An unknown number has all 64 bits set.
+In the metadata and a group's header, an id is two lengths; elsewhere it is 16 bytes. Times are 64 bits, little endian.
+An unknown number has all 64 bits set.
 
-A listpack begins with entries, deleted entries, fields, the names of these, 0. Then each entry has flags (1: deleted,
-2: its fields are those of the head), the difference to the first id in ms and in sequence (both of 64 bits), names and
-values (their count before them) or values alone, and how many items these were.
+A listpack starts with a master entry: the number of entries, the number of deleted entries, the number of fields, the
+field names, and 0. Each entry then has flags (1: deleted, 2: same fields as the master entry), the differences of its
+milliseconds and its sequence number from the first id (64 bits each), either its values alone or a count followed by
+names and values, and finally its number of listpack elements.
 """
 
 from __future__ import annotations
@@ -30,14 +32,14 @@ from respkv.keyspace.rdb.packed import listpack, pack_listpack, reserve
 from respkv.keyspace.rdb.strings import BadFormat, Reader, encode_length, encode_string
 
 CODE: Final = 19
-"""Of what is written here: that of Redis 7.0, or `CODE_WITH_RELEASED` of 8.8 where it is needed."""
+"""The code that we write (Redis 7.0), unless the stream needs `CODE_WITH_RELEASED` (Redis 8.8)."""
 CODE_WITH_RELEASED: Final = 27
 CODES: Final = {15: 1, 19: 2, 21: 3, 26: 4, CODE_WITH_RELEASED: 5}
-"""Versions that are read, by code."""
+"""The version of the stream encoding for each code that we read."""
 
 _DELETED, _SAME_FIELDS = 1, 2
 _NODE_ENTRIES: Final = 100
-_NO_PRODUCERS: Final = encode_length(100) * 2 + bytes(3)  # for how many seconds and entries they would be known
+_NO_PRODUCERS: Final = encode_length(100) * 2 + bytes(3)  # duration and size limit, then three zero counts
 _UNKNOWN: Final = (1 << 64) - 1
 _Rows = Sequence[Sequence[Any]]
 
@@ -96,7 +98,7 @@ def _time(ms: int) -> bytes:
 
 
 def _node(entries: _Rows, *, padded: bool = True) -> bytes:
-    """The first id, and the listpack."""
+    """Encodes one node: its first id and its listpack."""
     first_id, names = entries[0][0], entries[0][1][::2]
     ms, sequence = _halves(first_id)
     items = [len(entries), 0, len(names), *names, 0]
@@ -111,7 +113,7 @@ def _node(entries: _Rows, *, padded: bool = True) -> bytes:
 
 
 def _signed(difference: int) -> int:
-    """As an integer of 64 bits."""
+    """Wraps `difference` to a signed 64-bit integer."""
     return (difference + (1 << 63) & _UNKNOWN) - (1 << 63)
 
 
@@ -123,7 +125,7 @@ def _halves(entry_id: bytes) -> tuple[int, int]:
 
 
 def decode_stream(source: Reader, version: int) -> list[Any]:
-    """The inverse of `encode_stream`. Raises `BadFormat`."""
+    """Decodes a stream to the form of `StreamValue.content`. Raises `BadFormat`."""
     nodes = [(source.string(), reserve(source, listpack)) for _ in range(source.length())]
     entries = [entry for first_id, elements in nodes for entry in _entries(source, first_id, iter(elements()))]
     count, last_id = source.length(), _id(source)
@@ -151,9 +153,9 @@ def decode_stream(source: Reader, version: int) -> list[Any]:
 
 
 def skip_stream(source: Reader, version: int) -> None:
-    """Goes to its end."""
+    """Skips a stream without decoding its entries."""
     source.skip_strings(2 * source.length())
-    for _ in range(3 if version == 1 else 8):  # the head
+    for _ in range(3 if version == 1 else 8):  # the metadata
         source.length()
     for number in range(source.length()):
         _group(source, number, version)
@@ -171,14 +173,15 @@ def _read_time(source: Reader) -> int:
 
 
 def _read_up_to(entry_id: bytes, ids: list[bytes], last_id: bytes) -> int | None:
-    """How many entries a group has read, where that was not kept: it is known up to the first one, and at the end."""
+    """Derives a group's `entries_read`, which version 1 does not store. It is known only if the group's last id is at
+    most the first id or equals the last id of the stream."""
     if not ids or entry_id == last_id:
         return len(ids)
     return int(entry_id == ids[0]) if entry_id <= ids[0] else None
 
 
 def _group(source: Reader, number: int, version: int) -> list[tuple[bytes, list[Any]]]:
-    """Its rows."""
+    """Decodes one group to its rows (`respkv.keyspace.collections.streams`)."""
     prefix = number.to_bytes(4, "big")
     name, last_id = source.string(), _id(source)
     read = source.length() if version > 1 else _UNKNOWN
@@ -211,13 +214,13 @@ def _group(source: Reader, number: int, version: int) -> list[tuple[bytes, list[
 
 
 def _skip_producers(source: Reader) -> None:
-    source.length(), source.length()  # for how many seconds and entries they are known
+    source.length(), source.length()  # duration and size limit of the idempotency window
     for _ in range(source.length()):
         source.string()
         for _ in range(source.length()):
             source.string()
             _id(source)
-    source.length(), source.length()  # how many entries had come so, and how many of these twice
+    source.length(), source.length()  # counts of idempotent adds and of duplicates
 
 
 def _entries(source: Reader, first_id: bytes, items: Iterator[bytes]) -> list[tuple[bytes, list[bytes]]]:
@@ -239,7 +242,7 @@ def _entries(source: Reader, first_id: bytes, items: Iterator[bytes]) -> list[tu
                 fields = [word for name in names for word in (name, next(items))]
             else:
                 fields = [next(items) for _ in range(2 * int(next(items)))]
-            next(items)  # how many items these were
+            next(items)  # the entry's number of elements
             if not flags & _DELETED:
                 if not fields:
                     raise BadFormat

@@ -1,15 +1,15 @@
 """Lengths and strings in Redis's RDB format.
 
-| first byte | length                                                            |
-| ---------- | ----------------------------------------------------------------- |
-| `00......` | 6 bits                                                            |
-| `01......` | 14 bits, big endian                                               |
-| `0x80`     | 32 bits behind it, big endian                                     |
-| `0x81`     | 64 bits behind it, big endian                                     |
+| first byte | length                        |
+| ---------- | ----------------------------- |
+| `00......` | 6 bits                        |
+| `01......` | 14 bits, big endian           |
+| `0x80`     | the next 32 bits, big endian  |
+| `0x81`     | the next 64 bits, big endian  |
 
-In the place of a string's length, `0xC0` to `0xC2` say that it is an integer of 8, 16 or 32 bits (little endian), and
-`0xC3` that it is compressed: length of the LZF, length of the string, LZF. We choose between them as Redis does. But
-more than `_COMPRESS_BYTES_MAX` are not compressed, so that DUMP does not hold up the node for long.
+Instead of a string's length, `0xC0` to `0xC2` introduce an integer of 8, 16 or 32 bits (little endian), and `0xC3` a
+compressed string: compressed length, original length, LZF data. We choose the encoding as Redis does, except that
+strings above `_COMPRESS_BYTES_MAX` are not compressed, so that DUMP does not block the node for long.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _INTEGER_BYTES_MAX: Final = 11
 _COMPRESS_BYTES_MIN: Final = 21
 _COMPRESS_BYTES_MAX: Final = 64 << 20
 _GAIN_BYTES_MIN: Final = 4
-_LZF_RATIO_MAX: Final = 264 // 3 + 1  # no three bytes of LZF stand for more than 264
+_LZF_RATIO_MAX: Final = 264 // 3 + 1  # three bytes of LZF expand to at most 264
 UNLIMITED: Final = 1 << 62
 
 
@@ -37,7 +37,7 @@ def never_suspend() -> None:
 
 
 class BadFormat(Exception):
-    """The bytes are intact but not what they should be."""
+    """The data is not valid RDB."""
 
 
 class TooLarge(BadFormat):
@@ -68,8 +68,8 @@ def encode_string(value: bytes) -> bytes:
 
 
 def _encode_integer(value: bytes) -> bytes | None:
-    """None if `value` is not a 32-bit integer in its canonical spelling."""
-    if not (value.isdigit() or value.removeprefix(b"-").isdigit()):  # `int` takes longer to say so
+    """Encodes `value` as an integer; None if it is not the canonical spelling of a 32-bit integer."""
+    if not (value.isdigit() or value.removeprefix(b"-").isdigit()):  # faster than letting `int` fail
         return None
     number = int(value)
     if b"%d" % number != value:
@@ -82,12 +82,13 @@ def _encode_integer(value: bytes) -> bytes | None:
 
 
 class Reader:
-    """Takes what stands in `data` from `at` up to `end`, one after the other. All methods raise `BadFormat`.
+    """Reads `data` sequentially from offset `at` up to `end`. All methods raise `BadFormat`.
 
-    version     of the format
-    room_bytes  strings may have so many bytes in all from here on: so little compressed data cannot fill the memory
-    room_items  the same limit for the elements of listpacks and the other compact encodings
-    check       called before each of these is parsed, so that a slow command can be suspended
+    Attributes:
+        version: the RDB version of the data.
+        room_bytes: the remaining budget for decoded strings, so that a small compressed input cannot exhaust memory.
+        room_items: the remaining budget for the elements of listpacks and the other compact encodings.
+        check: called before each compact encoding is parsed, so that a slow command can be suspended.
     """
 
     def __init__(
@@ -122,7 +123,7 @@ class Reader:
         return length
 
     def _length_or_code(self) -> int:
-        """A length; if it is none but one of the special encodings, its negative code."""
+        """Reads a length. For a special string encoding, returns the negated first byte instead."""
         first = self.take(1)[0]
         match first >> 6:
             case 0:
@@ -154,7 +155,7 @@ class Reader:
         return _unpack(packed, value_bytes)
 
     def skip(self, count: int) -> None:
-        """So many bytes."""
+        """Skips `count` bytes."""
         self.at += count
         if self.at > self._end:
             raise BadFormat
@@ -180,7 +181,7 @@ class Reader:
 
 def _unpack(packed: bytes, value_bytes: int) -> bytes:
     try:
-        value: bytes | None = lzf.decompress(packed, value_bytes)  # None: it would be longer
+        value: bytes | None = lzf.decompress(packed, value_bytes)  # None if the result would be longer
     except (ValueError, OverflowError):
         raise BadFormat from None
     if value is None or len(value) != value_bytes:

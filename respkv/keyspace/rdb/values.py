@@ -1,32 +1,32 @@
-"""Values of any type in the RDB format: the byte that tells how one is written, and what stands behind it.
+"""Values of every type in the RDB format: a code that identifies the type and the encoding, followed by the data.
 
-| byte | type       | written as                                            | since    |
-| ---- | ---------- | ----------------------------------------------------- | -------- |
-| 0    | string     | a string                                              |          |
-| 1    | list       | count, strings                                        |          |
-| 2    | set        | count, strings                                        |          |
-| 3    | sorted set | count, then string and score as text in turn          | to 3.2   |
-| 4    | hash       | count, then fields and values in turn                 |          |
-| 5    | sorted set | count, then string and score (f64) in turn            | 4.0      |
-| 9    | hash       | a zipmap                                              | to 2.4   |
-| 10   | list       | a ziplist                                             | to 3.0   |
-| 11   | set        | an intset                                             |          |
-| 12   | sorted set | a ziplist                                             | to 6.2   |
-| 13   | hash       | a ziplist                                             | to 6.2   |
-| 14   | list       | count, ziplists                                       | to 6.2   |
-| 16   | hash       | a listpack                                            | 7.0      |
-| 17   | sorted set | a listpack                                            | 7.0      |
-| 18   | list       | count, each 1 and a string, or 2 and a listpack       | 7.0      |
-| 20   | set        | a listpack                                            | 7.2      |
-| 15, 19, 21 | stream | see `respkv.keyspace.rdb.streams`                   | 5.0      |
-| 26, 27 | stream | the same                                                | 8.6      |
-| 22   | hash       | count, then field, value and expiry (i64) in turn     | Valkey 9 |
-| 24   | hash       | base (i64), count, then delay, field, value in turn   | 7.4      |
-| 25   | hash       | base (i64), a listpack of fields, values and expiries | 7.4      |
+| code       | type       | data                                                   | Redis    |
+| ---------- | ---------- | ------------------------------------------------------ | -------- |
+| 0          | string     | a string                                               |          |
+| 1          | list       | count, strings                                         |          |
+| 2          | set        | count, strings                                         |          |
+| 3          | sorted set | count, pairs of member and score as text               | to 3.2   |
+| 4          | hash       | count, pairs of field and value                        |          |
+| 5          | sorted set | count, pairs of member and score (f64)                 | 4.0      |
+| 9          | hash       | a zipmap                                               | to 2.4   |
+| 10         | list       | a ziplist                                              | to 3.0   |
+| 11         | set        | an intset                                              |          |
+| 12         | sorted set | a ziplist                                              | to 6.2   |
+| 13         | hash       | a ziplist                                              | to 6.2   |
+| 14         | list       | count, ziplists                                        | to 6.2   |
+| 16         | hash       | a listpack                                             | 7.0      |
+| 17         | sorted set | a listpack                                             | 7.0      |
+| 18         | list       | count, nodes: 1 and a string, or 2 and a listpack      | 7.0      |
+| 20         | set        | a listpack                                             | 7.2      |
+| 15, 19, 21 | stream     | see `respkv.keyspace.rdb.streams`                      | 5.0      |
+| 26, 27     | stream     | see `respkv.keyspace.rdb.streams`                      | 8.6      |
+| 22         | hash       | count, triples of field, value and expiry (i64)        | Valkey 9 |
+| 24         | hash       | base (i64), count, triples of delay, field and value   | 7.4      |
+| 25         | hash       | base (i64), a listpack of fields, values and expiries  | 7.4      |
 
-All of them are read. We write 0, 1, 2, 4 and 5, which every Redis since 4.0 reads, 19, and 24 for a hash with fields
-that expire. Expiries are Unix times in milliseconds; 0 is none, in 22 -1. A delay is a length: the expiry is the base
-and the delay less 1, and 0 is none. Numbers are little endian.
+We read all of these. We write 0, 1, 2, 4 and 5, which every Redis since 4.0 reads, 19 or 27 for a stream, and 24 for a
+hash with field expiries. Expiries are Unix times in milliseconds; "no expiry" is 0, or -1 in code 22. A delay is
+encoded as a length: the expiry is `base + delay - 1`, and a delay of 0 means no expiry. Numbers are little endian.
 """
 
 from __future__ import annotations
@@ -47,29 +47,29 @@ EXPIRING_HASH: Final = 24
 
 _SCORE: Final = Struct("<d")
 _TIME: Final = Struct("<q")
-_EXPIRY_MAX: Final = (1 << 46) - 1  # of a field
+_EXPIRY_MAX: Final = (1 << 46) - 1  # the latest expiry of a hash field
 _SINGLE_STRINGS: Final = frozenset((0, *range(9, 14), 16, 17, 20))
 _STRINGS_OF_ITEMS: Final = {1: 1, 2: 1, 4: 2, 14: 1}
-"""How many strings each item takes, of values that are a count and strings."""
+"""The number of strings per item, for the codes whose data is a count followed by strings."""
 _NODES_CODE: Final = 18
-_TEXT_SCORES: Final = {253: b"nan", 254: b"inf", 255: b"-inf"}  # in the place of a length
+_TEXT_SCORES: Final = {253: b"nan", 254: b"inf", 255: b"-inf"}  # special values of the length byte
 _PLAIN, _PACKED = 1, 2
 _VALKEY: Final = 80
-"""Versions from here on are Valkey's."""
+"""The first RDB version that belongs to Valkey."""
 
 
 class Value(NamedTuple):
-    """`content` is `bytes`, a list of items or of members, a dict of fields and values, or of members and scores,
-    or `StreamValue.content`."""
+    """A decoded value. `content` is `bytes` for a string, a list for a list or set, a dict for a hash or sorted set,
+    and `StreamValue.content` for a stream."""
 
-    type: int  # of `respkv.keyspace.values`
+    type: int  # see `respkv.keyspace.values`
     content: Any
-    expiries: dict[bytes, int] = {}  # noqa: RUF012 - nobody changes it. Of a hash: Unix times in ms
+    expiries: dict[bytes, int] = {}  # noqa: RUF012 - never modified. Hash field -> Unix time in ms
 
 
 def encode_value(value_type: int, content: Any, expiries: dict[bytes, int] | None = None) -> tuple[int, bytes]:
-    """The byte that tells how the value is written, and what stands behind it. Anything will do for `content` that
-    gives the items of `Value.content`, with dicts as pairs."""
+    """Returns the code and the data of a value. `content` is like `Value.content`, but may be any iterable, and has
+    pairs instead of a dict."""
     if value_type == STRING:
         return _CODES[STRING], encode_string(content)
     if value_type == STREAM:
@@ -93,8 +93,8 @@ def encode_value(value_type: int, content: Any, expiries: dict[bytes, int] | Non
 
 
 def decode_value(code: int, source: Reader) -> Value:
-    """The value that stands behind `code`; a collection may be empty, which no key of Redis's is. Raises `BadFormat`
-    also for what has two equal members."""
+    """Decodes the value that follows `code`. The result may be an empty collection, which is not a valid key in Redis.
+    Raises `BadFormat`, also for duplicate members."""
     read_rows = _EXPIRING_HASHES[source.version >= _VALKEY].get(code)
     if read_rows is not None:
         return _with_expiries(read_rows(source))
@@ -105,7 +105,7 @@ def decode_value(code: int, source: Reader) -> Value:
 
 
 def skip_value(code: int, source: Reader) -> None:
-    """Goes to the end of the value that stands behind `code`, and looks at no more of it than that takes."""
+    """Skips the value that follows `code`, decoding as little of it as possible."""
     if code in streams.CODES:
         streams.skip_stream(source, streams.CODES[code])
     elif code in _STRINGS_OF_ITEMS:
@@ -135,7 +135,7 @@ def _members(members: list[bytes]) -> list[bytes]:
 
 
 def _pairs(words: list[bytes]) -> dict[bytes, bytes]:
-    """Of fields and values in turn."""
+    """Builds a dict from alternating fields and values, and rejects duplicate fields."""
     found = dict(zip(words[::2], words[1::2], strict=False))
     if 2 * len(found) != len(words):
         raise BadFormat
@@ -166,7 +166,7 @@ def _hash(source: Reader) -> dict[bytes, bytes]:
 
 
 def _with_expiries(rows: list[tuple[bytes, bytes, int]]) -> Value:
-    """Of field, value and expiry, which is 0 or less if there is none."""
+    """Builds a hash from triples of field, value and expiry. An expiry of 0 or less means none."""
     content = {field: value for field, value, _ in rows}
     if len(content) != len(rows) or any(at_ms > _EXPIRY_MAX for _, _, at_ms in rows):
         raise BadFormat
@@ -224,7 +224,7 @@ def _nodes(source: Reader) -> list[bytes]:
 
 
 def _node(source: Reader) -> Callable[[], list[bytes]]:
-    """Reads one node of a list, as `reserve` does."""
+    """Reads one quicklist node and, like `reserve`, returns a function that parses it."""
     kind = source.length()
     if kind == _PACKED:
         return reserve(source, listpack)
@@ -252,7 +252,7 @@ _READERS: Final[dict[int, tuple[int, Callable[[Reader], Any]]]] = {
     20: (SET, lambda source: _members(unpack(source, listpack))),
     **{code: (STREAM, partial(streams.decode_stream, version=version)) for code, version in streams.CODES.items()},
 }
-_EXPIRING_HASHES: Final = (  # of Redis, and of Valkey: from 22 on their codes differ
+_EXPIRING_HASHES: Final = (  # for Redis and for Valkey, whose codes differ from 22 on
     {EXPIRING_HASH: _hash_with_delays, 25: _packed_hash_with_expiries},
     {22: _hash_of_valkey},
 )

@@ -1,1 +1,1 @@
-"""The lifecycle of a shard replica: opening, repair, snapshots, maintenance and leader placement."""
+"""A shard's replica on one node: its data directory, maintenance, snapshots, repair and leader placement."""

@@ -1,7 +1,7 @@
-"""What large collections leave behind when they are gone, however many items they had, is removed in slices: pages in
-the memory of a replica, and records, for which the leader writes entries.
+"""Garbage collection for deleted large collections. Every replica frees their cached pages, and the leader proposes
+entries that remove their records. Both are done in slices, however large the collection was.
 
-Rounds begin about once a second. One takes a few milliseconds where there is nothing to do.
+A round starts about once a second. It takes a few milliseconds if there is nothing to do.
 """
 
 from __future__ import annotations
@@ -22,11 +22,12 @@ if TYPE_CHECKING:
     from respkv.shard.handle import Proposer
 
 
-class Cleanup(Caller):
-    """Of one replica, with its `proposer`. `fatal` is called with what must not happen.
+class GarbageCollector(Caller):
+    """Runs the garbage collection rounds of one replica. `fatal` is called with any unexpected error.
 
-    round        the last one that was begun
-    is_removing  whether it may still remove records
+    Attributes:
+        round: the task of the latest round.
+        is_removing: whether that round may still propose removals.
     """
 
     def __init__(self, proposer: Proposer, worker: Worker, fatal: Callable[[BaseException], None]) -> None:
@@ -39,10 +40,10 @@ class Cleanup(Caller):
         self._is_waiting = False
 
     def start(self) -> None:
-        """Begins a round if the last one is over."""
+        """Starts a round unless one is in progress."""
         if self.round is None or self.round.done():
             self.is_removing = True
-            self.round = asyncio.get_running_loop().create_task(self._clean_up())
+            self.round = asyncio.get_running_loop().create_task(self._run_round())
 
     def stop(self) -> None:
         if self.round is not None:
@@ -50,15 +51,15 @@ class Cleanup(Caller):
             self.round = None
         self.is_removing = False
 
-    async def _clean_up(self) -> None:
+    async def _run_round(self) -> None:
         try:
-            with suppress(Damaged):  # the replica is told, and has it repaired
+            with suppress(Damaged):  # the engine has reported it to the replica, which repairs it
                 await self._remove_orphans()
             self.is_removing = False
             machine = self._proposer.machine
             while machine is not None and machine.db.pages.free(SLICE_BYTES):
                 await self._worker.pause()
-        except Exception as error:  # noqa: BLE001 - nobody else hears of it
+        except Exception as error:  # noqa: BLE001 - nothing awaits this task
             self._fatal(error)
 
     async def _remove_orphans(self) -> None:
@@ -76,10 +77,10 @@ class Cleanup(Caller):
                 await self._worker.pause()
 
     def put(self, token: int, value: Reply) -> None:
-        """So many were there."""
+        """Ignores the reply, the number of records removed."""
 
     def fail(self, ok: bytes, error: RespError) -> None:
-        """They will be found again."""
+        """Ignores the error. The next round finds the same records again."""
 
     def done(self) -> None:
         self._is_waiting = False

@@ -1,9 +1,11 @@
-"""The upkeep of a replica's files, in rounds about once a second.
+"""Background maintenance of a replica's files, in rounds about once a second.
 
-A round syncs the Bitcask log if much was written, time has passed or the journal is to be trimmed; trims the journal
-behind what is synced; verifies the files if a snapshot is wanted; writes hints and merges files.
+A round syncs the storage engine if enough was written, enough time has passed, or the journal needs trimming. It then
+trims the journal up to the synced index, verifies the files if a snapshot is needed, and runs the engine's own
+maintenance (hints and merges).
 
-Long work is cut into jobs for the worker thread. Each holds the lock `files`, and so does whoever closes the log.
+Blocking work runs as jobs in the worker thread. Each job holds the lock `files`, and so does the code that closes the
+engine.
 """
 
 from __future__ import annotations
@@ -21,17 +23,18 @@ from respkv.system.threads import Worker
 
 SYNC_EVERY_S = 10.0
 SYNC_EVERY_BYTES = 8 << 20
-"""Few, so that no sync takes long: clients wait for the journal's, which goes to the same disk."""
+"""Kept small so that each sync is short: clients wait for journal syncs, which go to the same disk."""
 BUSY_ROUNDS = 240
-"""Files fill up fast if one is full after so many rounds, or fewer."""
+"""The write load counts as heavy if it would fill a data file within this many rounds."""
 VERIFIED_FOR_S = 5.0
-KEEP_TIMES_MAX = 8  # times `journal-keep-bytes`: how far log and journal may grow while followers get snapshots
+KEEP_TIMES_MAX = 8  # during snapshot transfers, the journal may grow to this multiple of `journal-keep-bytes`
 
 
 class Upkeep:
-    """Of the log `engine`, and of `group`'s part of the journal.
+    """Maintains one replica's storage engine and its Raft group's part of the journal.
 
-    `damaged` is called with a record that is not intact, `fatal` with any other error: the disk cannot be trusted then.
+    `damaged` is called when corruption is found. `fatal` is called for any other error, after which the disk cannot be
+    trusted. `trimmable` lowers a trim index to what snapshot transfers allow.
     """
 
     def __init__(
@@ -65,17 +68,17 @@ class Upkeep:
 
     @property
     def verified_lately(self) -> bool:
-        """Whether all files were found intact a moment ago."""
+        """Whether all files passed verification within the last `VERIFIED_FOR_S`."""
         return self._now() - self._verified_at < VERIFIED_FOR_S
 
     def use(self, engine: Engine) -> None:
-        """Goes on with another log, after `stop`."""
+        """Switches to another engine. Call `stop` first."""
         self.engine = engine
         self._synced_bytes = self._seen_bytes = engine.written_bytes
         self._verified_at = float("-inf")
 
     def start(self) -> None:
-        """Begins a round if the last one is over."""
+        """Starts a round unless one is in progress."""
         if self.round is None or self.round.done():
             self.round = asyncio.get_running_loop().create_task(self._keep_up())
 
@@ -96,24 +99,24 @@ class Upkeep:
                 await self._verify(engine)
             for task in engine.maintain():
                 if self.verify_wanted:
-                    break  # the next round goes on with it
+                    break  # the next round resumes it
                 await self._step(engine, task)
         except Damaged as damage:
             if engine is self.engine:
                 self._damaged(damage)
-        except Exception as error:  # noqa: BLE001 - whatever it is, the disk cannot be trusted
+        except Exception as error:  # noqa: BLE001 - after any error the disk cannot be trusted
             if engine is self.engine:
                 self._fatal(error)
 
     @property
-    def _has_much_to_sync(self) -> bool:
+    def _exceeds_sync_bytes(self) -> bool:
         return self.engine.written_bytes - self._synced_bytes >= SYNC_EVERY_BYTES
 
     def _should_sync(self) -> bool:
         if self.engine.synced >= self.engine.applied:
             return False
         shard_log = self.group.log
-        due = self._has_much_to_sync or self._now() - self._synced_at >= SYNC_EVERY_S
+        due = self._exceeds_sync_bytes or self._now() - self._synced_at >= SYNC_EVERY_S
         return due or shard_log.bytes > self._keep_bytes // 2 or self.group.shard in self._journal.pinned()
 
     async def _sync(self, engine: Engine) -> None:
@@ -132,17 +135,18 @@ class Upkeep:
         self._verified_at = self._now()
 
     async def _step(self, engine: Engine, task: Callable[[], None] | None) -> None:
-        """Runs a task of background work (None: a pause), and syncs if much was written meanwhile."""
+        """Runs one maintenance job, or yields to the event loop for None. Then syncs if enough was written
+        meanwhile."""
         if task is None:
             await self._worker.pause()
         else:
             await self._run_job(engine, task)
-        if self._has_much_to_sync:
+        if self._exceeds_sync_bytes:
             await self._sync(engine)
             self._trim()
 
     async def _run_job(self, engine: Engine, job: Callable[[], None]) -> None:
-        """Runs `job` in the worker thread, unless the log is closed by then."""
+        """Runs `job` in the worker thread, unless the engine has been closed by then."""
 
         def guarded() -> None:
             with self.files:
@@ -156,7 +160,7 @@ class Upkeep:
         return self._config.journal_keep_bytes // max(1, len(self._journal.logs))
 
     def _trim(self) -> None:
-        """Trims the journal behind what is synced, but for a tail that followers may need."""
+        """Trims the journal up to the synced index, except for a tail that followers may still need."""
         shard_log = self.group.log
         synced = min(self.engine.synced, self.group.applied)
         index = max(self._tail(self._trimmable(synced), 1), self._tail(synced, KEEP_TIMES_MAX))
@@ -164,7 +168,8 @@ class Upkeep:
             shard_log.trim(index)
 
     def _tail(self, limit: int, times: int) -> int:
-        """The index, `limit` at the most, behind which log and journal hold `times` what is to be kept."""
+        """The trim index, at most `limit`, that shrinks the Raft log and the journal to `times` their retention
+        size."""
         shard_log, config = self.group.log, self._config
         index, excess = shard_log.base_index, shard_log.bytes - times * self._keep_bytes
         while excess > 0 and index < limit:

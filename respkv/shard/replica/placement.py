@@ -1,30 +1,30 @@
-"""Where a shard's leader should be.
+"""Decides on which node a shard's leader should be.
 
-As a rule on the first of its replicas, which spreads the leaders over the nodes. But if nearly all commands for the
-shard come through another node, each costs a message there and back: so the leader moves there, and returns when that
-is over. Clients of the cluster view ask the leader wherever it is, and count for the first replica.
+By default that is the shard's first replica, which spreads leaders over the nodes. If nearly all commands for the shard
+arrive through another node, each costs a network round trip, so leadership moves there and returns when that load ends.
+Cluster-aware clients connect to the leader wherever it is; their commands count for the first replica.
 
-Only a leader sees all commands, so each begins to judge anew. Whoever has handed leadership over does not get it back
-at once: it may be about to stop.
+Only the leader sees all commands, so each new leader starts without history. A node that has just transferred
+leadership does not get it back immediately, because it may be about to stop.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
-BUSY_PER_S = 500  # a leader with fewer commands stays where it is
-NEARLY_ALL = 0.75  # this share of the commands brings the leader
-MOST = 0.5  # this share keeps it
+BUSY_PER_S = 500  # below this command rate, leadership does not follow clients
+MOVE_SHARE = 0.75  # the share of commands that attracts leadership to a node
+STAY_SHARE = 0.5  # the share that keeps it there
 LOOK_S = 1.0
-LOOKS = 2  # so many in a row must agree
-QUIET_S = 5.0  # after so long with few commands the leader returns
+LOOKS = 2  # consecutive samples that must agree
+QUIET_S = 5.0  # leadership returns to the preferred replica after this long below `BUSY_PER_S`
 REST_S = 10.0
 
 
 class Placement:
-    """Judges for one replica while it leads. `home` is the node on which the leader should be.
+    """The placement decision of one replica while it leads. `home` is the node that should lead.
 
-    `replicas` are node ids, the preferred leader's first. Times are in seconds of any one clock.
+    `replicas` are node ids, with the preferred leader first. Times are in seconds of any one clock.
     """
 
     def __init__(self, replicas: tuple[str, ...]) -> None:
@@ -34,33 +34,34 @@ class Placement:
         self._next = self.home
         self._agreed = 0
         self._looked_at = self._busy_at = 0.0
-        self._rest_until: dict[str, float] = {}
+        self._backoff_until: dict[str, float] = {}
 
     def begin(self, node: str, giver: str | None, now: float) -> None:
-        """The replica, on `node`, leads from now on. `giver` has handed leadership over, if anybody has."""
+        """Resets the state when this replica, on `node`, becomes leader. `giver` is the node that transferred
+        leadership to it, if any."""
         self.home = node
         self._followed = False
         self._agreed = 0
         self._looked_at = self._busy_at = now
-        self._rest_until = {} if giver is None else {giver: now + REST_S}
+        self._backoff_until = {} if giver is None else {giver: now + REST_S}
 
     def is_due(self, now: float) -> bool:
-        """Whether it is time to look again."""
+        """Whether it is time to take the next sample."""
         return now - self._looked_at >= LOOK_S
 
-    def look(self, asked: Mapping[str, int], now: float) -> None:
-        """`asked` tells how many commands came by way of each node since the last look."""
+    def look(self, counts: Mapping[str, int], now: float) -> None:
+        """Takes a sample. `counts` is the number of commands that arrived through each node since the previous one."""
         elapsed_s, self._looked_at = now - self._looked_at, now
-        total = sum(asked.values())
+        total = sum(counts.values())
         if total < BUSY_PER_S * elapsed_s or total == 0:
             self._agreed = 0
             if now - self._busy_at >= QUIET_S:
                 self.settle()
             return
         self._busy_at = now
-        busiest = max(asked, key=asked.__getitem__)
-        follows = asked[busiest] >= NEARLY_ALL * total and busiest in self._replicas
-        if not follows and self._followed and asked.get(self.home, 0) >= MOST * total:
+        busiest = max(counts, key=counts.__getitem__)
+        follows = counts[busiest] >= MOVE_SHARE * total and busiest in self._replicas
+        if not follows and self._followed and counts.get(self.home, 0) >= STAY_SHARE * total:
             self._agreed = 0
             return
         wanted = busiest if follows else self._replicas[0]
@@ -71,13 +72,13 @@ class Placement:
             self.home, self._followed = wanted, follows
 
     def settle(self) -> None:
-        """The leader belongs on the preferred replica."""
+        """Makes the preferred replica the target again."""
         self.home, self._followed, self._agreed = self._replicas[0], False, 0
 
     def rests(self, now: float) -> bool:
-        """Whether `home` is not to be handed leadership for a while."""
-        return now < self._rest_until.get(self.home, now)
+        """Whether leadership transfers to `home` are currently backed off."""
+        return now < self._backoff_until.get(self.home, now)
 
     def tried(self, now: float) -> None:
-        """`home` is being handed leadership; if that fails it has a rest."""
-        self._rest_until[self.home] = now + REST_S
+        """Records a leadership transfer to `home`, so that a failed one is not retried for `REST_S`."""
+        self._backoff_until[self.home] = now + REST_S

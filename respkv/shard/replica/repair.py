@@ -1,14 +1,16 @@
-"""Replicas whose files are damaged or gone put them aside, begin anew, and are refilled by the others.
+"""Recovery from corrupt or missing files: the replica quarantines them, starts empty, and is refilled by the others.
 
-- A damaged or missing journal makes all replicas of the node *strangers* to their shards.
-- Damaged or missing data files, or ones older than the journal's beginning, make that replica a *learner*. If a record
-  turns out to be damaged later, the replica begins anew as soon as another one leads; if an entry cannot be applied
-  because of it, at once.
+- A corrupt or missing journal makes all replicas on the node *strangers* to their shards: they have lost their Raft
+  state.
+- Data files that are corrupt, missing or older than the start of the journal make that replica a *learner*. If
+  corruption is found while running, the replica resets as soon as another replica leads, or immediately if the
+  corruption prevents an entry from being applied.
 
-`respkv.raft.rejoin` tells what that means, and why no acknowledged write is lost. A shard without another replica
-cannot be refilled: then the node refuses to start, and names file and offset.
+`respkv.raft.rejoin` explains these states, and why no acknowledged write is lost. A shard with only one replica cannot
+be refilled; the node then refuses to start and reports the file and offset.
 
-Damaged files are renamed `<name>.damaged-<seconds>`. One such copy is kept of each, if the disk has room.
+A quarantined directory is renamed to `<name>.damaged-<seconds>`. Only the latest copy of each is kept, and only if the
+disk has room.
 """
 
 from __future__ import annotations
@@ -36,15 +38,15 @@ ASIDE = ".damaged-"
 
 
 class StartError(Exception):
-    """The node's data do not allow it to start; the text says what to do."""
+    """The node cannot start with its data. The message explains why."""
 
 
 def open_journal(config: Config, shards: Sequence[Shard], disk: Disk) -> Journal:
-    """The node's journal; if it is lost, an empty one whose replicas are strangers.
+    """Opens the node's journal. If it is corrupt or missing, returns an empty one whose replicas are strangers.
 
     Raises:
-        StartError, JournalDamaged: it is lost, and a shard has no other replica.
-        JournalInUse, OSError: as `Journal.open`.
+        StartError, JournalDamaged: the journal is lost, and a shard has no other replica.
+        JournalInUse, OSError: see `Journal.open`.
     """
     directory = config.dir / "journal"
     alone = any(len(shard.replicas) == 1 for shard in shards)
@@ -85,15 +87,15 @@ def open_journal(config: Config, shards: Sequence[Shard], disk: Disk) -> Journal
 
 
 def put_aside(path: Path, headroom_bytes: int, disk: Disk) -> None:
-    """Renames the directory `path`, or removes it if the disk has no room for another one. Raises OSError."""
+    """Quarantines the directory `path`, or deletes it if the disk has no room for a second copy. Raises OSError."""
     for older in path.parent.glob(f"{path.name}{ASIDE}*"):
         shutil.rmtree(older)
     size = sum(file.stat().st_blocks * 512 for file in path.rglob("*") if file.is_file())
-    aside = path.with_name(f"{path.name}{ASIDE}{int(time.time())}")
-    disk.rename(path, aside)
+    quarantined = path.with_name(f"{path.name}{ASIDE}{int(time.time())}")
+    disk.rename(path, quarantined)
     disk.sync_dir(path.parent)
     if shutil.disk_usage(path.parent).free < size + headroom_bytes:
         log.warning("damaged_files_removed", path=str(path), bytes=size, reason="no room on the disk to keep them")
-        shutil.rmtree(aside)
+        shutil.rmtree(quarantined)
     else:
-        log.warning("damaged_files_kept", path=str(aside), bytes=size)
+        log.warning("damaged_files_kept", path=str(quarantined), bytes=size)

@@ -1,7 +1,8 @@
-"""A shard's replica on one node: data files, machine, Raft group and proposer, put together.
+"""`Replica` assembles a shard's replica on one node: its storage engine, state machine, Raft group and command
+pipeline.
 
-`respkv.shard.replica.maintenance` sees to its files, `respkv.shard.replica.snapshots` copies them to followers that
-lag, and `respkv.shard.replica.repair` tells what happens if they are damaged.
+In this package, `store` manages the data directory, `maintenance` syncs and compacts it, `snapshots` sends it to
+lagging followers, and `repair` describes the recovery from corruption.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from respkv.shard.handle import Proposer
 from respkv.shard.pipeline.leader_hint import LeaderNews
 from respkv.shard.pipeline.pace import Pace
 from respkv.shard.protocol.validation import check_append
-from respkv.shard.replica.gc import Cleanup
+from respkv.shard.replica.gc import GarbageCollector
 from respkv.shard.replica.maintenance import Upkeep
 from respkv.shard.replica.placement import Placement
 from respkv.shard.replica.snapshots import Snapshots
@@ -48,11 +49,11 @@ from respkv.system.threads import Worker
 
 log = structlog.get_logger()
 
-HAND_OVER_EVERY_S = 1.0
+TRANSFER_RETRY_S = 1.0
 
 
 class Replica:
-    """Owns everything that a node has of a shard but the journal."""
+    """Owns all of a node's state for one shard, except the journal, which the node's replicas share."""
 
     def __init__(
         self,
@@ -83,7 +84,7 @@ class Replica:
         self._led_since = now()
         self._leader_news = LeaderNews(node, config.cluster_timeout_ms / 1000, now())
         self.damage: Damaged | None = None
-        self._hand_over_at = now()
+        self._next_transfer_at = now()
         self._system_listeners: dict[bytes, Callable[[SystemRecord], None]] = {}
         shard_log = journal.logs[shard.id]
         self.store = store = ReplicaStore(shard, config, journal, disk, self._engine_opened)
@@ -130,7 +131,7 @@ class Replica:
             fatal=fatal,
             pace=pace,
         )
-        self.cleanup = Cleanup(self.proposer, worker, fatal)
+        self.cleanup = GarbageCollector(self.proposer, worker, fatal)
         self.machine.settings.refusal = lambda: self.proposer.resource_refusal
         assert self.proposer.leading is not None
         self.leading = self.proposer.leading
@@ -138,12 +139,12 @@ class Replica:
         self.receiver = SnapshotReceiver(
             shard.id, store.incoming_path, disk, send, self._install, store.available_bytes
         )
-        self.receiver.drop()  # what an earlier process has left
+        self.receiver.drop()  # a partial snapshot left by an earlier process
         self.membership = Membership(self.group, others, identity or Identity(), send=send, repaired=self._repaired)
 
     @property
     def machine(self) -> Machine:
-        """The state to read from."""
+        """The current state machine. It is replaced when a snapshot is installed or the replica is reset."""
         assert self.proposer.machine is not None
         return self.proposer.machine
 
@@ -182,16 +183,16 @@ class Replica:
         self._run(self.proposer.pump)
 
     def answer_durable(self) -> None:
-        """Answers what the disk has got since `pump`, in the same turn."""
+        """Acknowledges the writes that have become durable since `pump`, in the same loop iteration."""
         self._run(self.leading.answer_durable)
 
     def goes_idle(self) -> bool:
-        """Whether nothing is left for the next turn: then it is not `dirty`."""
+        """Returns whether no work is left for the next loop iteration, and updates `dirty` accordingly."""
         self.dirty = not self.leading.is_idle
         return not self.dirty
 
     def apply_answered(self) -> None:
-        """Applies what was answered. To be called at the end of the turn."""
+        """Applies the acknowledged entries. Call this at the end of the loop iteration."""
         self._run(self.leading.apply_acknowledged)
 
     def _run(self, step: Callable[[], None]) -> None:
@@ -210,10 +211,10 @@ class Replica:
             self._prepare_repair()
 
     def receive(self, peer: str, fields: list[Any]) -> None:
-        """A Raft or snapshot message from the replica on `peer`.
+        """Handles a Raft or snapshot message from the replica on `peer`.
 
         Raises:
-            BadMessage: nothing has changed; the link to `peer` is to be broken.
+            BadMessage: nothing has changed, and the caller must close the link to `peer`.
             LogDivergence: the node must stop.
         """
         message = check(fields)
@@ -243,50 +244,51 @@ class Replica:
             self.receiver.drop(peer)
             self.snapshots.drop(peer)
 
-    # -- the system's own records
+    # -- system records
 
     def on_system_record(self, name: bytes, changed: Callable[[SystemRecord], None]) -> None:
-        """Calls `changed` with the record of this name now, and whenever it may have changed."""
+        """Calls `changed` with the system record `name` now, and again whenever it may have changed."""
         self._system_listeners[name] = changed
         self.machine.settings.on_system = self._on_system
-        self._tell_system()
+        self._notify_system_listeners()
 
     def _on_system(self, name: bytes, record: SystemRecord) -> None:
         if name in self._system_listeners:
             self._system_listeners[name](record)
 
-    def _tell_system(self) -> None:
+    def _notify_system_listeners(self) -> None:
         with contextlib.suppress(Damaged):  # `_damaged` was called; this is called again when the replica is refilled
             for name in self._system_listeners:
                 self._on_system(name, self.machine.db.system_record(name))
 
-    # -- damage
+    # -- corruption
 
     def _damaged(self, damage: Damaged) -> None:
-        """A record that is in use is not intact."""
+        """Handles the first report of a corrupt live record. `tick` starts the repair."""
         if self.damage is None:
             self.damage = damage
             self.store.report_corruption(damage)
             self.proposer.avoid_plain_reads()
 
     def _prepare_repair(self) -> None:
-        """Begins anew once another replica leads. Until then this one may be needed."""
+        """Transfers leadership away, and resets the replica once another one leads. Until then its data may be
+        needed."""
         group, now = self.group, self._now()
         if group.leader:
-            if now >= self._hand_over_at and group.transferring is None:
-                self._hand_over_at = now + HAND_OVER_EVERY_S
+            if now >= self._next_transfer_at and group.transferring is None:
+                self._next_transfer_at = now + TRANSFER_RETRY_S
                 self.hand_over()
         elif group.leader_id is not None and group.is_connected(group.leader_id):
             self._start_over()
 
     def _start_over(self) -> None:
-        """Puts the files aside and goes on with an empty replica that the leader will fill."""
+        """Quarantines the files and continues as an empty replica, which the leader will refill."""
         try:
-            self._close_files(worthless=True)
+            self._close_files(discard=True)
             self.group.start_over()
             self.membership.lost()
             self._use(self.store.quarantine())
-        except Exception as error:  # noqa: BLE001 - the node must not go on with half a state
+        except Exception as error:  # noqa: BLE001 - the node must not continue with partial state
             self._fatal(error)
             return
         self.damage = None
@@ -294,19 +296,19 @@ class Replica:
     def _repaired(self) -> None:
         self.proposer.wake()
 
-    def _close_files(self, *, worthless: bool = False) -> None:
-        """Ends all use of the log's files. `worthless`: they need not be synced."""
+    def _close_files(self, *, discard: bool = False) -> None:
+        """Stops all background work on the files and closes the engine. With `discard`, the files are not synced."""
         self.cleanup.stop()
         self.upkeep.stop()
         self.snapshots.stop()
         self.receiver.drop()
-        self._close_engine(worthless=worthless)
+        self._close_engine(discard=discard)
 
-    def _close_engine(self, *, worthless: bool = False) -> None:
+    def _close_engine(self, *, discard: bool = False) -> None:
         self.leading.abandon_run()
         self.proposer.applying.abort()  # no descriptor may be closed while it is written to
         with self.upkeep.files:
-            if worthless:
+            if discard:
                 self.engine.fail()
             self.engine.close()
 
@@ -315,7 +317,7 @@ class Replica:
         self.upkeep.use(engine)
         self.proposer.use(self.machine.successor(engine))
         self.proposer.installed()
-        self._tell_system()
+        self._notify_system_listeners()
 
     # -- snapshots
 
@@ -324,19 +326,20 @@ class Replica:
         wanted = self.snapshots.supervise()
         if not wanted:
             return
-        if self._may_be_copied():
+        if self._may_send_snapshot():
             self.snapshots.begin(wanted, self.engine)
         else:
             self.upkeep.verify_wanted = True
 
-    def _may_be_copied(self) -> bool:
-        """Whether the files were verified lately. Damaged ones are sent only if nobody else can lead."""
+    def _may_send_snapshot(self) -> bool:
+        """Whether the files may be sent as a snapshot: they were verified recently or, if they are corrupt, no other
+        replica can lead."""
         if self.damage is not None:
             return not any(self._may_lead(name) for name in self.shard.replicas)
         return self.upkeep.verified_lately
 
     def _install(self, index: int, term: int) -> None:
-        """Replaces the state by the files received."""
+        """Replaces the state with the snapshot that was received."""
         try:
             self.store.check_incoming()
             self.cleanup.stop()
@@ -348,15 +351,15 @@ class Replica:
             self.store.report_corruption(damaged)
             self._start_over()
             return
-        except Exception as error:  # noqa: BLE001 - the node must not go on with half a state
+        except Exception as error:  # noqa: BLE001 - the node must not continue with partial state
             self._fatal(error)
             return
         log.info("snapshot_installed", shard=self.shard.id, index=index)
 
-    # -- upkeep
+    # -- maintenance and leadership
 
     def start_upkeep(self) -> None:
-        """To be called about once a second."""
+        """Starts the periodic background work. Call this about once a second."""
         self._leader_news.look(self.group, self._now())
         self.machine.db.idle.observe()
         self.cleanup.start()
@@ -364,8 +367,11 @@ class Replica:
         self.upkeep.start()
 
     def place_leader(self, settled_s: float = 3.0, *, follow_clients: bool = True) -> None:
-        """Hands leadership to where it belongs (`Placement`), once the replica there has caught up and this one has led
-        for `settled_s`, but not while commands run here that take long. To be called about once a second."""
+        """Transfers leadership to the node that `Placement` chooses. Call this about once a second.
+
+        The transfer waits until that node has caught up, this replica has led for `settled_s`, and no slow command is
+        suspended here.
+        """
         group, placement, now = self.group, self.placement, self._now()
         if not group.leader or self.damage is not None or group.transferring is not None or self.leading.is_suspended:
             return
@@ -383,15 +389,19 @@ class Replica:
             group.transfer(home)
 
     def step_aside(self) -> None:
-        """Hands leadership over before a stop, and takes it no more. To be called again if it comes back."""
+        """Transfers leadership before a shutdown and stops campaigning. Call it again if this replica still becomes
+        leader."""
         if self.group.elections.stands:
             self.group.elections.stand_aside()
         self.hand_over()
 
     def hand_over(self, to: str | None = None) -> bool:
-        """Hands leadership to node `to`, or else to the follower that has most of the log. Whether there is one.
+        """Transfers leadership to node `to`, or else to the most up-to-date follower. Returns whether there is an
+        eligible one.
 
-        Commands that take long are left to it at once: who has sent them must hear that before it leads."""
+        A suspended slow command is aborted first, so that its sender learns of that before the transferee leads and can
+        retry there.
+        """
         lag = {name: lag for name, lag in self.group.lag().items() if self._may_lead(name) and to in (None, name)}
         if lag:
             self.leading.abandon_run()

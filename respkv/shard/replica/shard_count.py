@@ -1,17 +1,17 @@
-"""How many shards the cluster has.
+"""Determines the number of shards in the cluster.
 
-| the node's directory has         | number of shards                                                         |
-| -------------------------------- | ------------------------------------------------------------------------ |
-| a file `shards`                  | that in the file; a configuration with another one is refused            |
-| data without it (version 0.1.0)  | the one with which the node holds the shards in its journal; 3 if several |
-| nothing                          | what is configured, else 1                                               |
+| the node's directory contains      | number of shards                                                          |
+| ---------------------------------- | ------------------------------------------------------------------------- |
+| a file `shards`                    | the number in the file; a configuration with another one is refused       |
+| data without it (version 0.1.0)    | the number that explains which shards the journal holds; 3 if ambiguous   |
+| nothing                            | the configured number, or else 1                                          |
 
 The file (`respkv.fileio.checkedfile`) holds `{"shards": 3, "agreed": true}`.
 
-On a node with others, that last 1 is a *guess*: the cluster may be older, and this node may have lost its disk. As long
-as it guesses, its replicas rest and promise nothing. More than half of the other nodes with the same map confirm the
-guess. If one has another number, this node begins anew with that, and may keep its journal: a shard has the same
-replicas whatever the number (`respkv.cluster.topology`).
+In a cluster of several nodes, that default of 1 is a *guess*: the cluster may be older, and this node may have lost its
+disk. While the guess is unconfirmed, the node's replicas neither vote nor acknowledge entries. A majority of the other
+nodes with the same cluster map confirms it. If a peer has another number, this node restarts with that number. It may
+keep its journal, because a shard has the same replicas whatever the number (`respkv.cluster.topology`).
 """
 
 from __future__ import annotations
@@ -51,18 +51,19 @@ def refuse_newer(directory: Path) -> None:
 
 
 def settled(config: Config) -> Config:
-    """The configuration with the number of shards from the node's directory. Raises ConfigError if it names another."""
+    """Returns the configuration with the number of shards that the node's data has. Raises ConfigError if the
+    configuration specifies another number."""
     cluster = config.cluster
-    said = None if cluster.shards_open else cluster.shards
-    found = _of_data(config, said)
+    configured = None if cluster.shards_open else cluster.shards
+    found = _of_data(config, configured)
     if found is None:
-        is_guess = said is None and len(cluster.nodes) > 1
+        is_guess = configured is None and len(cluster.nodes) > 1
         return _with_shards(config, cluster.shards, is_guess=is_guess)
-    if said not in (None, found):
+    if configured not in (None, found):
         raise ConfigError(
             "cluster.shards",
-            f"{config.dir} has the data of a cluster of {found}, not {said}, and that never changes: set it to {found}"
-            " or leave it out; for another number begin a new cluster in another directory",
+            f"{config.dir} has the data of a cluster of {found}, not {configured} shards, and the number cannot be"
+            f" changed: set it to {found} or leave it out, or start a new cluster in another directory",
         )
     return _with_shards(config, found, is_guess=False)
 
@@ -71,8 +72,8 @@ def _with_shards(config: Config, shards: int, *, is_guess: bool) -> Config:
     return dataclasses.replace(config, cluster=dataclasses.replace(config.cluster, shards=shards, shards_open=is_guess))
 
 
-def _of_data(config: Config, said: int | None) -> int | None:
-    """The number that the directory's data have; None if there are none, or it was a guess."""
+def _of_data(config: Config, configured: int | None) -> int | None:
+    """The number of shards of the data in the directory; None if there is no data or the number was only a guess."""
     content = checkedfile.read(config.dir / NAME, _Content)
     if content is not None:
         return content.shards if content.agreed else None
@@ -81,15 +82,15 @@ def _of_data(config: Config, said: int | None) -> int | None:
         return None
     _, held = journal.check(directory)
     if held:
-        for number in (said or RELEASED, *range(1, SHARDS_MAX + 1)):
+        for number in (configured or RELEASED, *range(1, SHARDS_MAX + 1)):
             shards = Topology.from_config(_with_shards(config, number, is_guess=False)).shards_of(config.node)
             if {shard.id for shard in shards} == set(held):
                 return number
-    return said or RELEASED  # whoever opens the data reports what is wrong with them
+    return configured or RELEASED  # opening the data will report the mismatch
 
 
 def keep(config: Config, disk: Disk) -> None:
-    """Writes the number of a settled configuration to the directory. Raises OSError."""
+    """Stores the number of shards of a configuration that `settled` has returned. Raises OSError."""
     file, content = config.dir / NAME, _Content(config.cluster.shards, not config.cluster.shards_open)
     before = checkedfile.read(file, _Content)
     if before == content:
@@ -99,11 +100,12 @@ def keep(config: Config, disk: Disk) -> None:
     except OSError as error:
         if before is not None or not was_here(config.dir / "journal") or not is_no_room(error):
             raise
-        log.warning("shards_file_not_written", reason=error.strerror)  # the data will tell
+        log.warning("shards_file_not_written", reason=error.strerror)  # the number can be derived from the data
 
 
 class Guess:
-    """The number of shards that this node runs with. While it `is_open`, it may be wrong: nothing may be promised."""
+    """Tracks whether this node's number of shards is confirmed. While `is_open`, the number may be wrong, and the node
+    must not take part in Raft."""
 
     def __init__(self, config: Config, topology: Topology, disk: Disk) -> None:
         self.is_open = config.cluster.shards_open
@@ -113,7 +115,7 @@ class Guess:
         self._same: set[str] = set()
 
     def confirm(self, peer: str) -> None:
-        """Node `peer` has the same map. Raises OSError."""
+        """Records that node `peer` has the same cluster map. Raises OSError."""
         self._same.add(peer)
         others = len(self._topology.nodes) - 1
         if self.is_open and len(self._same) > others // 2:
@@ -121,8 +123,8 @@ class Guess:
             self.is_open = False
 
     def correct(self, fingerprint: str) -> bool:
-        """A node of this cluster has the map of this fingerprint. Returns whether this node has taken over its number,
-        and has to begin anew. Raises OSError."""
+        """Handles a peer of this cluster whose map has a different `fingerprint`. Returns whether this node has adopted
+        the peer's number of shards and must restart. Raises OSError."""
         number = self._topology.shards_in(fingerprint) if self.is_open else None
         if number is None:
             return False

@@ -1,9 +1,9 @@
-"""The snapshots that a leader sends: one transfer for each follower that lags too far (`respkv.raft.snapshot`).
+"""The snapshot transfers of a leader: one for each follower that lags behind the log (`respkv.raft.snapshot`).
 
-`Group.snapshot_wanted` says who needs one. The caller decides between `supervise` and `begin` whether the files may be
-copied. After a transfer that has failed a follower waits, longer each time.
+`Group.snapshot_wanted` names the followers that need one. Between `supervise` and `begin`, the caller decides whether
+the files may be sent. A failed transfer is retried with exponential backoff.
 
-The log must keep what comes behind a snapshot until the follower has that, too: see `trimmable`.
+The log must keep the entries after a snapshot until the follower has received them too; see `trimmable`.
 """
 
 from __future__ import annotations
@@ -23,22 +23,22 @@ log = structlog.get_logger()
 
 RETRY_S = 2.0
 RETRY_MAX_S = 60.0
-CATCH_UP_S = 30.0  # so long after a snapshot has arrived the log keeps what its follower lacks
+CATCH_UP_S = 30.0  # how long after a transfer the log keeps the entries that the follower lacks
 
 
 class Snapshots:
-    """The transfers from one replica. They end when it leads no more."""
+    """The outgoing snapshot transfers of one replica. They end when it loses leadership."""
 
     def __init__(self, group: Group, *, send: Callable[[str, Any], bool], now: Callable[[], float]) -> None:
         self.senders: dict[str, SnapshotSender] = {}
-        self._delivered: dict[str, tuple[int, float]] = {}  # the index, and until when its follower may catch up
-        self._failed: dict[str, tuple[float, float]] = {}  # the wait, and when it ends
+        self._delivered: dict[str, tuple[int, float]] = {}  # peer -> snapshot index, catch-up deadline
+        self._failed: dict[str, tuple[float, float]] = {}  # peer -> backoff, and when it ends
         self._group = group
         self._send = send
         self._now = now
 
     def supervise(self) -> set[str]:
-        """Drops transfers that are over or stalled. Returns the followers that need a new one now."""
+        """Drops finished and stalled transfers. Returns the followers that need a new transfer now."""
         group, now = self._group, self._now()
         for peer, sender in list(self.senders.items()):
             sender.tick(now)
@@ -61,14 +61,15 @@ class Snapshots:
         log.warning("snapshot_failed", shard=self._group.shard, peer=peer, next_in_s=wait)
 
     def trimmable(self, index: int) -> int:
-        """How far the log may be trimmed, `index` at the most, for followers with a snapshot to catch up."""
+        """The highest index, at most `index`, up to which the log can be trimmed without stranding a snapshot's
+        receiver."""
         now, matched = self._now(), self._group.matched
-        under_way = [sender.source.index for sender in self.senders.values()]
+        in_flight = [sender.source.index for sender in self.senders.values()]
         catching_up = [max(start, matched(peer)) for peer, (start, end) in self._delivered.items() if now < end]
-        return min([index, *under_way, *catching_up])
+        return min([index, *in_flight, *catching_up])
 
     def begin(self, peers: Iterable[str], engine: Engine) -> None:
-        """Starts a transfer of `engine` to each of `peers`, as far as there are descriptors."""
+        """Starts sending a snapshot of `engine` to each of `peers`, stopping early if file descriptors run out."""
         group = self._group
         for peer in peers:
             try:
@@ -85,13 +86,13 @@ class Snapshots:
             self.senders[peer] = SnapshotSender(group.shard, transfer, group.term, source, send, self._now())
 
     def acknowledged(self, peer: str, message: SnapshotAck) -> None:
-        """Takes a SNAPSHOT_ACK."""
+        """Handles a SNAPSHOT_ACK from `peer`."""
         sender = self.senders.get(peer)
         if sender is not None:
             sender.acknowledged(message.transfer, message.chunks, self._now())
 
     def drop(self, peer: str) -> None:
-        """The link to `peer` is gone, and with it the transfer. It need not wait when it is back."""
+        """Ends the transfer to `peer`, whose link is down, and resets its backoff."""
         self._failed.pop(peer, None)
         sender = self.senders.pop(peer, None)
         if sender is not None:

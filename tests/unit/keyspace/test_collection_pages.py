@@ -1,4 +1,4 @@
-"""Pages of collections in memory."""
+"""The memory use of collection pages."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def size_of(page: Fields) -> int:
     return sum(getsizeof(value) for value in attributes if value is not None)
 
 
-def test_a_small_hash_takes_no_more_memory_once_it_was_read() -> None:
+def test_a_small_hash_needs_no_more_memory_after_it_is_reloaded() -> None:
     made = Fields(HASH, b"key", {b"field %d" % number: b"value" for number in range(5)})
     read = Fields.load(HASH, b"key", [Record(HASH, 0, made.image())])
     assert read.data == made.data

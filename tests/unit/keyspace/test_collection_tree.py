@@ -1,4 +1,4 @@
-"""Nodes of large collections: they find items by position, and pick them at random, while their children change."""
+"""The nodes of large collections find items by position and pick them uniformly, also while their children change."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from respkv.keyspace.collections.pages import Fields
-from respkv.keyspace.collections.tree import NEAR, Node, count_items
+from respkv.keyspace.collections.tree import END_SCAN_CHILDREN, Node, count_items
 from respkv.keyspace.values import SET
 
 
@@ -17,8 +17,8 @@ def node_of(counts: list[int]) -> Node:
     return Node(SET, b"", 0, list(places), list(places), list(counts), [0] * len(counts))
 
 
-@pytest.mark.parametrize("children", [1, 3, 2 * NEAR + 5])
-def test_a_position_is_found_whatever_was_taken_and_put(children: int) -> None:
+@pytest.mark.parametrize("children", [1, 3, 2 * END_SCAN_CHILDREN + 5])
+def test_a_position_is_found_after_any_inserts_and_removals(children: int) -> None:
     rng = random.Random(children)
     node = node_of([4] * children)
     for _ in range(300):
@@ -30,7 +30,7 @@ def test_a_position_is_found_whatever_was_taken_and_put(children: int) -> None:
         assert node.find(node.items) == (children - 1, node.counts[-1])
 
 
-def test_each_item_is_picked_as_often_as_the_others() -> None:
+def test_items_are_picked_uniformly() -> None:
     node, rng = node_of([1, 8, 3, 0, 4]), random.Random(1)
     node.pick(rng)
     for at, difference in ((1, -5), (3, 2), (2, -3), (4, -1)):
@@ -41,7 +41,7 @@ def test_each_item_is_picked_as_often_as_the_others() -> None:
         assert all(300 < times / node.counts[at] < 500 for at, times in picked.items())
 
 
-def test_each_field_of_a_page_is_picked_as_often_as_the_others() -> None:
+def test_fields_of_a_page_are_picked_uniformly() -> None:
     page, rng = Fields(SET, b"", dict.fromkeys([b"a", b"b", b"c", b"d"], True)), random.Random(1)
     page.pick(rng)
     for change in (

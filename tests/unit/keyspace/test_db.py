@@ -1,4 +1,4 @@
-"""Db: typed keys with expiry over the log; what a batch shows, what survives a restart, what two replicas share."""
+"""`Db`: write transactions, expiry, restarts, and digests that are equal on all replicas."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def run(shard: OneShard) -> Digest:
 
 
 def result(slices: Generator[None, None, T]) -> T:
-    """Runs the rest of the slices."""
+    """Runs a generator to its end and returns its result."""
     found: list[T] = []
 
     def last() -> Iterator[None]:
@@ -46,7 +46,7 @@ def result(slices: Generator[None, None, T]) -> T:
     return found[0]
 
 
-def test_writes_outside_of_a_run_and_runs_within_one_are_mistakes(shard: OneShard) -> None:
+def test_a_write_needs_a_transaction_and_transactions_do_not_nest(shard: OneShard) -> None:
     with pytest.raises(RuntimeError, match="outside"):
         shard.db.set_string(b"k", b"v")
     shard.db.begin()
@@ -54,7 +54,7 @@ def test_writes_outside_of_a_run_and_runs_within_one_are_mistakes(shard: OneShar
         shard.db.begin()
 
 
-def test_pre_encoded_puts_and_commands_share_a_run(shard: OneShard) -> None:
+def test_pre_encoded_puts_and_commands_share_a_transaction(shard: OneShard) -> None:
     shard("SET b 1 EX 10")
     with shard.batch():
         shard.db.put_encoded([b"a", b"b"], *encode_puts([b"a", b"b"], [b"1", b"2"]))
@@ -63,7 +63,7 @@ def test_pre_encoded_puts_and_commands_share_a_run(shard: OneShard) -> None:
     assert (shard("GET a"), shard("PTTL a"), shard("TTL b")) == (b"3", 5, -1)
 
 
-def test_a_long_string_that_is_changed_again_and_again_is_read_once(
+def test_a_large_string_that_is_updated_repeatedly_is_read_once(
     shard: OneShard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shard("SETRANGE k 9000 x")
@@ -82,7 +82,7 @@ def test_only_strings_are_read_as_strings(shard: OneShard) -> None:
     assert shard.db.type_of(b"other") == LIST
 
 
-def test_the_size_is_exact_while_expired_keys_wait(shard: OneShard) -> None:
+def test_the_key_count_excludes_expired_keys_that_are_not_removed_yet(shard: OneShard) -> None:
     shard("MSET a 1 b 1 c 1")
     shard("PEXPIRE a 10")
     shard("PEXPIRE b 20")
@@ -119,7 +119,7 @@ def test_expiry_survives_a_restart(tmp_path: Path) -> None:
     again.engine.close()
 
 
-def test_after_a_flush_deadlines_start_anew(shard: OneShard) -> None:
+def test_a_flush_resets_the_expiry_index(shard: OneShard) -> None:
     shard("SET a 1 PX 10")
     with shard.batch():
         shard.db.flush_all()
@@ -139,7 +139,7 @@ def test_expiry_figures_for_info(shard: OneShard) -> None:
     assert shard.db.keys.expiry_figures() == (2, 200)
 
 
-def test_a_new_expiry_leaves_a_collection_in_memory(shard: OneShard) -> None:
+def test_changing_the_expiry_keeps_a_collection_cached(shard: OneShard) -> None:
     with shard.batch():
         shard.db.set_collection(HashValue, b"k", dict.fromkeys([b"%d" % number for number in range(100)], b"value"))
     root = shard.db.collection(HashValue, b"k").root  # type: ignore[union-attr]
@@ -152,7 +152,7 @@ def test_a_new_expiry_leaves_a_collection_in_memory(shard: OneShard) -> None:
     assert shard("HGET k other") == b"value"
 
 
-def test_the_digest_tells_data_apart_not_layouts(shard: OneShard, tmp_path: Path) -> None:
+def test_the_digest_depends_on_the_data_and_not_on_the_file_layout(shard: OneShard, tmp_path: Path) -> None:
     other = OneShard(tmp_path / "other")
     for i in range(1000):
         shard(f"SET k{i} {i}")
@@ -171,8 +171,8 @@ def test_the_digest_tells_data_apart_not_layouts(shard: OneShard, tmp_path: Path
     other.engine.close()
 
 
-def test_the_digest_tells_collections_apart_not_how_they_are_cut(shard: OneShard, tmp_path: Path) -> None:
-    """Some are small, some have many parts, and one of the two has them from many changes."""
+def test_the_digest_depends_on_a_collections_items_and_not_on_its_pages(shard: OneShard, tmp_path: Path) -> None:
+    """The collections are small or have many pages. One shard builds them through many separate changes."""
     other = OneShard(tmp_path / "other")
     for count in (3, 2000):
         words = [b"%d" % number for number in range(count)]
@@ -208,7 +208,7 @@ def test_the_digest_tells_collections_apart_not_how_they_are_cut(shard: OneShard
     other.engine.close()
 
 
-def test_the_digest_leaves_expired_keys_out(shard: OneShard) -> None:
+def test_the_digest_excludes_expired_keys(shard: OneShard) -> None:
     empty = run(shard).value
     shard("SET a 1 PX 10")
     assert run(shard).value != empty
@@ -216,7 +216,7 @@ def test_the_digest_leaves_expired_keys_out(shard: OneShard) -> None:
     assert run(shard) == Digest(empty, 0, shard.engine.applied, shard.engine.applied)
 
 
-def test_the_digest_comes_in_slices_and_notices_writes_in_between(shard: OneShard) -> None:
+def test_the_digest_is_computed_in_slices_and_detects_concurrent_writes(shard: OneShard) -> None:
     for i in range(600):
         shard(f"SET k{i} {i}")
     slices = digest(shard.db)

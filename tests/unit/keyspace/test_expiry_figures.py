@@ -11,7 +11,7 @@ from tests.support.one_shard import NOW_MS, OneShard
 
 
 def filled(directory: Path, counts: dict[int, tuple[int, int]]) -> OneShard:
-    """`counts`: for each database, how many keys have an expiry and how many have none."""
+    """A shard in which each database has the given numbers of keys with and without an expiry."""
     shard = OneShard(directory)
     with shard.batch():
         for number, (expiring, persistent) in counts.items():
@@ -24,7 +24,7 @@ def filled(directory: Path, counts: dict[int, tuple[int, int]]) -> OneShard:
 def test_each_database_has_its_own_figures(tmp_path: Path) -> None:
     shard = filled(tmp_path, {0: (6000, 10), 1: (6000, 7000), 2: (0, 5), 15: (1, 0)})
     shard("HSET h f v")
-    shard("HEXPIRE h 100 FIELDS 1 f")  # the timer of a hash is no key with an expiry
+    shard("HEXPIRE h 100 FIELDS 1 f")  # a hash's timer must not count as a key with an expiry
     figures = [shard.db.database(number).keys.expiry_figures() for number in (0, 1, 2, 15)]
     assert figures == [(6000, 1000), (6000, 2000), (0, 0), (1, 16_000)]
 

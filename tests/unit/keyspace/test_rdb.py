@@ -1,4 +1,4 @@
-"""The payload of DUMP: Redis's bytes for every form, and what a damaged or hostile one does: nothing but refuse."""
+"""DUMP payloads: every encoding matches Redis byte for byte, and a corrupt or malicious payload is rejected safely."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.packed import FORMS, Form, intset, listpack, payload, plain, 
 LIMIT = 1 << 20
 
 
-def footed(body: bytes, version: int = 10) -> bytes:
+def payload_of(body: bytes, version: int = 10) -> bytes:
     return payload(body[0], body[1:], version)
 
 
@@ -35,7 +35,7 @@ def load_string(payload: bytes) -> bytes:
     return value.content
 
 
-def test_the_checksum_is_the_one_of_redis() -> None:
+def test_the_checksum_matches_redis() -> None:
     assert crc64(b"123456789") == 0xE9C6D914C4B8D9CA  # crc64.c
 
 
@@ -58,12 +58,12 @@ def test_the_checksum_is_the_one_of_redis() -> None:
     ],
 )
 def test_strings_are_encoded_as_redis_encodes_them(value: bytes, body: bytes) -> None:
-    assert dump_string(value) == footed(body)
+    assert dump_string(value) == payload_of(body)
     assert load_string(dump_string(value)) == value
 
 
 @pytest.mark.parametrize("size", [21, 63, 64, 16383, 16384, 300_000])
-def test_incompressible_strings_of_every_kind_of_length(size: int) -> None:
+def test_incompressible_strings_round_trip_with_every_length_encoding(size: int) -> None:
     value = random.Random(size).randbytes(size)
     payload = dump_string(value)
     assert len(payload) == size + 11 + (1 if size < 64 else 2 if size < 16384 else 5)
@@ -71,17 +71,17 @@ def test_incompressible_strings_of_every_kind_of_length(size: int) -> None:
 
 
 @given(value=st.binary(max_size=300), unit=st.binary(min_size=1, max_size=4), times=st.integers(0, 5000))
-def test_what_is_dumped_is_loaded(value: bytes, unit: bytes, times: int) -> None:
+def test_strings_round_trip(value: bytes, unit: bytes, times: int) -> None:
     for stored in (value, unit * times, value + unit * times):
         assert load_string(dump_string(stored)) == stored
 
 
 @given(body=st.binary(min_size=1, max_size=60))
-def test_no_bytes_do_more_than_refuse(body: bytes) -> None:
+def test_arbitrary_bytes_are_decoded_or_rejected(body: bytes) -> None:
     with pytest.raises(BadChecksum):
         load(body + b"\xff\xff" + bytes(8), LIMIT)
     try:
-        value = load(footed(body), LIMIT)
+        value = load(payload_of(body), LIMIT)
     except BadFormat:
         return
     content = value.content.items() if isinstance(value.content, dict) else value.content
@@ -89,7 +89,7 @@ def test_no_bytes_do_more_than_refuse(body: bytes) -> None:
 
 
 @given(value=st.binary(max_size=60), where=st.integers(0, 10_000), bit=st.integers(0, 7))
-def test_a_flipped_bit_is_noticed(value: bytes, where: int, bit: int) -> None:
+def test_a_flipped_bit_is_detected(value: bytes, where: int, bit: int) -> None:
     payload = bytearray(dump_string(value))
     payload[where % len(payload)] ^= 1 << bit
     with pytest.raises(BadChecksum):
@@ -98,10 +98,10 @@ def test_a_flipped_bit_is_noticed(value: bytes, where: int, bit: int) -> None:
 
 def test_newer_versions_are_refused_and_older_ones_read() -> None:
     for version in (6, 11, 12, 80):
-        assert load_string(footed(b"\x00\x01a", version)) == b"a"
+        assert load_string(payload_of(b"\x00\x01a", version)) == b"a"
     for version in (15, 79, 0x0A00):
         with pytest.raises(BadChecksum):
-            load_string(footed(b"\x00\x01a", version))
+            load_string(payload_of(b"\x00\x01a", version))
 
 
 @pytest.mark.parametrize(
@@ -114,12 +114,12 @@ def test_newer_versions_are_refused_and_older_ones_read() -> None:
         b"\x00\xc3\x02\x81" + b"\xff" * 8 + b"\x00a", b"\x00\xc3\x00\x00", b"\x00\xc3\x04\x01\x02abc",
     ],
 )  # fmt: skip
-def test_an_intact_payload_that_makes_no_sense_is_bad_format(body: bytes) -> None:
+def test_a_malformed_payload_with_a_valid_checksum_is_bad_format(body: bytes) -> None:
     with pytest.raises(BadFormat):
-        load_string(footed(body))
+        load_string(payload_of(body))
 
 
-def test_a_small_payload_cannot_ask_for_much_memory() -> None:
+def test_a_small_payload_cannot_allocate_much_memory() -> None:
     bomb = dump_string(bytes(2 * LIMIT))
     assert len(bomb) < LIMIT // 16
     with pytest.raises(BadFormat):
@@ -133,13 +133,13 @@ def test_a_small_payload_cannot_ask_for_much_memory() -> None:
 
 
 @pytest.mark.parametrize("form", FORMS, ids=str)
-def test_every_form_of_redis_is_read(form: Form) -> None:
+def test_every_redis_encoding_is_decoded(form: Form) -> None:
     code, body, value_type, content = form
     assert load(payload(code, body), LIMIT) == Value(value_type, content)
 
 
 @pytest.mark.parametrize("form", FORMS, ids=str)
-def test_every_form_can_be_skipped(form: Form) -> None:
+def test_every_encoding_can_be_skipped(form: Form) -> None:
     source = Reader(form.body + b"more", 0, len(form.body) + 4, version=10, room_bytes=LIMIT)
     skip_value(form.code, source)
     assert source.take(4) == b"more"
@@ -153,9 +153,7 @@ items = st.one_of(st.binary(max_size=30), st.integers(-(1 << 70), 1 << 70).map(b
     pairs=st.dictionaries(items, items, min_size=1),
     scores=st.dictionaries(items, st.floats(allow_nan=False), min_size=1),
 )
-def test_what_is_dumped_of_collections_is_loaded(
-    members: list[bytes], pairs: dict[bytes, bytes], scores: dict[bytes, float]
-) -> None:
+def test_collections_round_trip(members: list[bytes], pairs: dict[bytes, bytes], scores: dict[bytes, float]) -> None:
     assert load(dump(LIST, members * 2), LIMIT) == Value(LIST, members * 2)
     assert load(dump(SET, members), LIMIT) == Value(SET, members)
     assert load(dump(HASH, pairs.items()), LIMIT) == Value(HASH, pairs)
@@ -178,15 +176,15 @@ AS_WORDS = [b"a", b"1", b"%d" % LATER, b"b", b"2", b"0", b"c", b"", b"%d" % (LAT
         (22, b"\x03\x01a\x011" + BASE + b"\x01b\x012" + NEVER + b"\x01c\x00" + (LATER + 99).to_bytes(8, "little"), 80),
     ],
 )
-def test_fields_that_expire_are_read(code: int, body: bytes, version: int) -> None:
+def test_field_expiries_are_decoded(code: int, body: bytes, version: int) -> None:
     assert load(payload(code, body, version), LIMIT) == EXPIRING
     for other in (10, 12, 80):
-        if (other == 80) != (version == 80):  # there the code means something else
+        if (other == 80) != (version == 80):  # Redis and Valkey assign this code differently
             with pytest.raises(BadFormat):
                 load(payload(code, body, other), LIMIT)
 
 
-def test_fields_that_expire_are_written_as_redis_7_4_does() -> None:
+def test_field_expiries_are_encoded_as_in_redis_7_4() -> None:
     written = dump(HASH, FIELDS.items(), EXPIRING.expiries)
     assert written == payload(24, BASE + b"\x03\x01\x01a\xc0\x01\x00\x01b\xc0\x02\x40\x64\x01c\x00", 12)
     assert load(written, LIMIT) == EXPIRING
@@ -219,19 +217,19 @@ ENTRY = listpack([b"a"])
         (20, plain(b"\x09\0\0\0\x01\0\xbf\x01\xff")), (20, plain(b"\x09\0\0\0\x01\0\xf5\x01\xff")),
     ],
 )  # fmt: skip
-def test_collections_that_lie_are_bad_format(code: int, body: bytes) -> None:
+def test_inconsistent_collections_are_bad_format(code: int, body: bytes) -> None:
     with pytest.raises(BadFormat):
         load(payload(code, body), LIMIT)
 
 
 def test_streams_of_redis_8_are_read() -> None:
-    """As redis-server 8.8 dumps them: entries of producers, and one that XNACK has taken from its consumer."""
+    """The payloads are from redis-server 8.8: one has idempotent producers, and one an entry released by XNACK."""
     produced = b64decode(
         "GwEQAAABoqSL0eoAAAAAAAAAAMMpMxEzAAAAFAADAQABAQGBZgIAAQIgCgUAAYF2AgRgCiAVwAoAAmAKAQH/A4EAAAGipIvR6gKB"
         "AAABoqSL0eoAAAADAEBkQGQCBHBpZDECBGlpZDGBAAABoqSL0eoABGlpZDKBAAABoqSL0eoBBHBpZDIBEG6Vcp7nJ/CBSu3/ulVz"
         "AHmBAAABoqSL0eoCAwA="
     )
-    _, entries, rows = load(footed(produced, 14), 1000).content
+    _, entries, rows = load(payload_of(produced, 14), 1000).content
     assert [fields for _, fields in entries] == [[b"f", b"v"]] * 3
     assert rows == []
 
@@ -241,13 +239,13 @@ def test_streams_of_redis_8_are_read() -> None:
         "AQECYzHu0YukogEAAO7Ri6SiAQAAAQAAAAAAAAACAAAAAAAAAAECAAAAAAAAAAEAAAAAAAAAAQAAAAAAAAADAAAAAAAAAAFAZEBk"
         "AAAA"
     )
-    value = load(footed(released, 14), 1000)
+    value = load(payload_of(released, 14), 1000)
     assert [row[0] for key, row in value.content[2] if len(key) == 21] == [b"", b"c1", b""]
     assert load(dump(value.type, value.content), 1000) == value
 
 
-def test_what_groups_have_read_is_worked_out_where_it_was_not_kept() -> None:
-    """Streams of Redis 5 and 6."""
+def test_entries_read_is_derived_for_old_stream_encodings() -> None:
+    """Redis 5 and 6 do not store how many entries a group has read."""
     ids = [number.to_bytes(8, "big") + bytes(8) for number in range(10)]
     body = [encode_length(1), streams._node([(ids[5], [b"f", b"1"]), (ids[6], [b"f", b"2"])]), encode_length(2)]
     body += [streams._pair(ids[8]), encode_length(5)]
@@ -298,7 +296,7 @@ def test_a_consumer_with_an_empty_name_owns_its_entries(released: int, code: int
     assert load(written, LIMIT).content == content
 
 
-def test_a_consumer_that_was_never_active_stays_so() -> None:
+def test_a_consumer_that_was_never_active_round_trips() -> None:
     content = stream_of([b"f", b"v"], 1, b"c", released=1)
     content[2][1][1][1] = 0
     written = dump(STREAM, content)

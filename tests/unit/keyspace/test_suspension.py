@@ -1,4 +1,4 @@
-"""Commands that take long: suspended in a run, refused outside of one, and ended from outside."""
+"""Slow commands are suspended inside an execution, aborted in a plain read, and can be aborted by the caller."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from respkv.keyspace.suspension import Abandoned, Suspender, TooLong, in_pieces,
 
 @pytest.fixture
 def suspender() -> Suspender:
-    """For which each look at the clock takes a second."""
+    """A suspender whose clock advances by a second each time it is read."""
     ticks = itertools.count()
     return Suspender(lambda: float(next(ticks)))
 
@@ -27,7 +27,7 @@ def work(suspender: Suspender, done: list[int], pieces: int = 3) -> Callable[[],
     return run
 
 
-def test_a_run_goes_on_where_it_was(suspender: Suspender) -> None:
+def test_a_suspended_execution_resumes_where_it_stopped(suspender: Suspender) -> None:
     done: list[int] = []
     assert not suspender.begin(work(suspender, done))
     assert done == [0]
@@ -38,14 +38,14 @@ def test_a_run_goes_on_where_it_was(suspender: Suspender) -> None:
     assert done == [0, 1, 2]
 
 
-def test_a_short_run_is_not_suspended() -> None:
+def test_a_fast_execution_is_not_suspended() -> None:
     done: list[int] = []
     suspender = Suspender()
     assert suspender.begin(work(suspender, done))
     assert done == [0, 1, 2]
 
 
-def test_a_run_can_be_ended_and_cleans_up(suspender: Suspender) -> None:
+def test_an_aborted_execution_runs_its_cleanup(suspender: Suspender) -> None:
     found: list[str] = []
 
     def run() -> None:
@@ -53,7 +53,7 @@ def test_a_run_can_be_ended_and_cleans_up(suspender: Suspender) -> None:
             suspender.check()
         except Abandoned:
             found.append("abandoned")
-            suspender.check()  # what is done on the way out is not suspended
+            suspender.check()  # cleanup code is not suspended
             raise
 
     assert not suspender.begin(run)
@@ -62,7 +62,7 @@ def test_a_run_can_be_ended_and_cleans_up(suspender: Suspender) -> None:
     assert not suspender.begin(work(suspender, []))
 
 
-def test_an_error_in_a_run_reaches_who_resumes_it(suspender: Suspender) -> None:
+def test_an_error_in_an_execution_is_raised_by_resume(suspender: Suspender) -> None:
     def run() -> None:
         suspender.check()
         raise ValueError("wrong")
@@ -72,7 +72,7 @@ def test_an_error_in_a_run_reaches_who_resumes_it(suspender: Suspender) -> None:
         suspender.resume()
 
 
-def test_a_read_that_takes_long_is_to_be_repeated_in_a_run(suspender: Suspender) -> None:
+def test_a_slow_read_is_aborted_instead_of_suspended(suspender: Suspender) -> None:
     suspender.begin_read()
     suspender.check()
     with pytest.raises(TooLong):
@@ -82,13 +82,13 @@ def test_a_read_that_takes_long_is_to_be_repeated_in_a_run(suspender: Suspender)
 
 
 @pytest.mark.parametrize("count", [0, 10, 5000, 20_000])
-def test_sorting_in_pieces_is_sorting(count: int) -> None:
+def test_sorting_in_chunks_matches_sorted(count: int) -> None:
     rng = random.Random(1)
     items = [rng.randrange(count) for _ in range(count)]
     checks: list[None] = []
     assert sorted_in_pieces(items, lambda: checks.append(None)) == sorted(items)
     assert len(checks) >= count // 2000 - 1
-    keys = [number % 1000 for number in items]  # of which many are equal: their order stays
+    keys = [number % 1000 for number in items]  # many keys are equal, so the sort must be stable
     for descends in (False, True):
         expected = sorted(items, key=lambda item: item % 1000, reverse=descends)
         assert sorted_in_pieces(items, lambda: None, lambda item: item % 1000, descends=descends) == expected

@@ -1,4 +1,4 @@
-"""Records of the system's own: versions, and that they are no keys for anybody, through merges, restarts and copies."""
+"""System records are versioned, are invisible to clients, and survive merges, restarts and snapshots."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def change(leader: Leader, *commands: list[bytes]) -> list[object]:
     return leader.apply(Ops(list(commands)))
 
 
-def test_a_change_names_the_version_that_it_replaces(leader: Leader, tmp_path: Path) -> None:
+def test_an_update_is_a_compare_and_set_on_the_version(leader: Leader, tmp_path: Path) -> None:
     told: list[tuple[bytes, SystemRecord]] = []
     leader.machine.settings.on_system = lambda name, record: told.append((name, record))
     db = leader.machine.db
@@ -57,18 +57,18 @@ def test_a_change_names_the_version_that_it_replaces(leader: Leader, tmp_path: P
     assert change(leader, system_op(NAME, 2, SystemRecord(9, b"later by far"))) == [9]
 
 
-def test_no_key_of_a_client_is_that_of_a_record() -> None:
+def test_no_client_key_collides_with_a_system_record() -> None:
     assert len(system_key(b"")) > KEY_BYTES_MAX
     assert bucket_of(system_key(NAME)) == RECORDS_BUCKET
     assert bucket_of(system_key(NAME)[:KEY_BYTES_MAX]) < RECORDS_BUCKET
 
 
 @given(st.binary(max_size=40) | st.text("a{}", max_size=8).map(str.encode))
-def test_keys_of_clients_are_in_the_buckets_of_their_slots(key: bytes) -> None:
+def test_the_bucket_of_a_client_key_is_its_slot(key: bytes) -> None:
     assert bucket_of(key) == slot_of(key)
 
 
-def test_a_record_is_in_no_count_list_or_digest(leader: Leader) -> None:
+def test_system_records_are_not_counted_listed_or_digested(leader: Leader) -> None:
     empty, machine = leader.digest()[:2], leader.machine
     change(leader, replaced(0, b"x"))
     assert leader.digest()[:2] == empty
@@ -85,7 +85,7 @@ def test_a_record_is_in_no_count_list_or_digest(leader: Leader) -> None:
     assert db.system_record(NAME) == (2, b"y")
 
 
-def test_flushall_leaves_it(leader: Leader) -> None:
+def test_flushall_keeps_system_records(leader: Leader) -> None:
     change(leader, replaced(0, b"x"), [b"SET", b"k", b"v"])
     leader("FLUSHALL")
     assert leader.machine.db.system_record(NAME) == (1, b"x")
@@ -93,7 +93,7 @@ def test_flushall_leaves_it(leader: Leader) -> None:
     assert leader.machine.db.system_record(NAME) == (2, b"y")
 
 
-def test_it_survives_restarts_merges_and_copies(leader: Leader, tmp_path: Path) -> None:
+def test_system_records_survive_restarts_merges_and_snapshots(leader: Leader, tmp_path: Path) -> None:
     change(leader, replaced(0, b"x" * 1000))
     for number in range(60):  # several files, nearly all of them dead
         leader(f"SET k{number % 3} {'v' * 100_000}")
@@ -127,6 +127,6 @@ def test_it_survives_restarts_merges_and_copies(leader: Leader, tmp_path: Path) 
         ([b"\0system", NAME, b"7", b"9" * 19, b"x"], False),
     ],
 )
-def test_what_another_node_may_ask_for(args: list[bytes], possible: bool) -> None:
-    """Anything else would stop every replica that applies it."""
+def test_system_record_operations_from_peers_are_validated(args: list[bytes], possible: bool) -> None:
+    """An invalid operation would stop every replica that applies it."""
     assert Machine.can_run(args) is possible

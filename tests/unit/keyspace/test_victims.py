@@ -1,4 +1,4 @@
-"""Which keys go when memory is short: each policy on a shard's data, and what is known of their use."""
+"""Eviction: the keys that each policy selects, and the tracking of key usage."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ RNG = random.Random(1)
 
 @pytest.fixture
 def db(tmp_path: Path) -> Db:
-    """100 keys k0 to k99, those with odd numbers expire: the higher the later. Each second number was written later."""
+    """A shard with the keys k0 to k99, written in that order. Odd keys expire, and higher ones expire later."""
     db = Db(Bitcask(tmp_path, **LAYOUT))
     for number in range(100):
         db.now_ms = 1_000_000 + number * 10_000
@@ -39,18 +39,18 @@ def numbers(keys: list[bytes]) -> set[int]:
 
 
 def choose(db: Db, policy: str, wanted: int) -> set[int]:
-    """With so many samples that every key is looked at."""
+    """The numbers of the keys that `policy` evicts, with enough samples to cover every key."""
     found = victims(db, policy, wanted, 200, RNG)
     assert len(found) == len(set(found)) == wanted
     return numbers(found)
 
 
-def test_lru_takes_what_was_written_first(db: Db) -> None:
+def test_lru_evicts_the_least_recently_written_keys(db: Db) -> None:
     assert choose(db, "allkeys-lru", 10) == set(range(10))
     assert choose(db, "volatile-lru", 5) == {1, 3, 5, 7, 9}
 
 
-def test_lru_spares_what_was_read(db: Db) -> None:
+def test_lru_spares_recently_read_keys(db: Db) -> None:
     db.usage = Recency()
     db.usage.now_ms = db.now_ms + 1
     db.usage.note_all([b"k0", b"k1", b"k2"])
@@ -58,7 +58,7 @@ def test_lru_spares_what_was_read(db: Db) -> None:
     assert db.idle_ms(b"k0") == 0
 
 
-def test_lfu_takes_what_is_used_least(db: Db) -> None:
+def test_lfu_evicts_the_least_frequently_used_keys(db: Db) -> None:
     db.usage = Frequency()
     db.usage.now_ms = db.now_ms
     for number in range(90):
@@ -67,16 +67,16 @@ def test_lfu_takes_what_is_used_least(db: Db) -> None:
     assert choose(db, "allkeys-lfu", 10) == set(range(90, 100))
 
 
-def test_ttl_takes_what_expires_next(db: Db) -> None:
+def test_ttl_evicts_the_keys_that_expire_next(db: Db) -> None:
     assert choose(db, "volatile-ttl", 3) == {1, 3, 5}
 
 
-def test_volatile_policies_find_nothing_else(db: Db) -> None:
+def test_volatile_policies_evict_only_keys_with_an_expiry(db: Db) -> None:
     for policy in ("volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"):
         assert numbers(victims(db, policy, 1000, 5, RNG)) == set(range(1, 100, 2))
 
 
-def test_random_takes_any(db: Db) -> None:
+def test_random_policies_can_evict_any_candidate(db: Db) -> None:
     seen: set[int] = set()
     for _ in range(300):
         found = numbers(victims(db, "allkeys-random", 3, 5, RNG))
@@ -125,7 +125,7 @@ def test_the_parts_of_a_large_collection_count_until_they_are_removed(db: Db) ->
     assert len(list(db.collection(HashValue, b"other").fields())) == 3000  # type: ignore[union-attr]
 
 
-def test_no_more_goes_than_is_needed(db: Db) -> None:
+def test_no_more_keys_are_evicted_than_needed(db: Db) -> None:
     keys = [b"k0", b"k1", b"k2"]
     assert enough(db, keys, 1) == keys[:1]
     assert enough(db, keys, KEY_BYTES + 2) == keys[:1]
@@ -133,7 +133,7 @@ def test_no_more_goes_than_is_needed(db: Db) -> None:
     assert enough(db, keys, 10**9) == keys
 
 
-# --- use ---
+# --- usage tracking ---
 
 
 def test_a_counter_grows_logarithmically_and_decays_by_the_minute() -> None:
@@ -149,7 +149,7 @@ def test_a_counter_grows_logarithmically_and_decays_by_the_minute() -> None:
     assert frequency.count(b"k") == 0
 
 
-def test_how_fast_a_counter_grows_and_decays_can_be_set() -> None:
+def test_the_growth_and_decay_of_a_counter_are_configurable() -> None:
     frequency = Frequency()
     frequency.log_factor = 0
     for _ in range(300):
@@ -177,7 +177,7 @@ def test_use_is_forgotten_after_two_generations(monkeypatch: pytest.MonkeyPatch)
     assert recency.used_ms(b"29") == 7
 
 
-def test_a_key_that_a_plain_look_leaves_to_another_is_not_noted_twice() -> None:
+def test_the_fast_path_does_not_record_a_key_that_it_leaves_to_the_slow_path() -> None:
     found = {b"plain": b"value", b"absent": None, b"expires": False}
 
     class Noting(Recency):
