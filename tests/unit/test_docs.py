@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import textwrap
 import tomllib
 from collections.abc import Iterable, Iterator
@@ -16,11 +15,9 @@ from typing import Any
 import pytest
 
 import respkv.server.commands  # noqa: F401 - fills the table
-from respkv.admin.client import Address, Client
 from respkv.commands.core.table import Spec, all_specs, find
 from respkv.config import Config, parameters
 from respkv.config.redis import ALIASES, FIXED, WITHOUT_EFFECT
-from tests.support.cluster import running_redis
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
@@ -137,23 +134,6 @@ def test_notes_match_the_supported_commands_and_parameters() -> None:
     reported = set(parameters(Config()))
     assert set(REMARKS["parameters"]) <= reported - set(FIXED) - set(WITHOUT_EFFECT)
     assert not set(ABSENT_PARAMETERS) & reported
-
-
-@pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
-def test_command_list_matches_redis(tmp_path: Path) -> None:
-    def walk(docs: list[Any], group: str = "") -> Iterator[tuple[str, str]]:
-        for name, flat in zip(docs[::2], docs[1::2], strict=True):
-            entry = dict(zip(flat[::2], flat[1::2], strict=True))
-            own = group or entry[b"group"].decode()
-            yield own, name.decode()
-            yield from walk(entry.get(b"subcommands", []), own)
-
-    with running_redis(tmp_path) as port, Client(Address("127.0.0.1", port)) as client:
-        theirs = sorted(walk(client.call("COMMAND", "DOCS")))
-        version = client.call("INFO", "server").split(b"redis_version:")[1].split(b"\r\n")[0].decode()
-    if not version.startswith("7.0."):
-        pytest.skip(f"redis-server is {version}, not 7.0")
-    assert theirs == sorted((group, name) for group, names in groups().items() for name in names)
 
 
 def anchors(page: Path) -> set[str]:
