@@ -1,42 +1,46 @@
-# respkv: run it, test it. Needs python3 (3.11 or newer) and nothing else; everything is installed into .venv.
+# Runs and tests respkv. Requires Python 3.11 or newer; dependencies are installed into .venv.
 #
-#   make run     a cluster of three nodes in ./data; then: redis-cli -p 7001
-#   make test    lint, types, import contracts, unit and integration tests; needs only Python and make
-#   make test-all  the same, then property, fuzz, simulation, release, compatibility and crash tests; installs their tools
-#   make lint    the first three alone
-#   make lowest  the tests that use each dependency, with the lowest versions that pyproject.toml admits
-#   make libraries  what people run on Redis (celery, BullMQ, Sidekiq ...) does its job while nodes are killed
-#   make sim     simulated clusters with faults, for SECONDS=60, from SEED=... (see docs/simulation.md)
-#   make bench   the benchmarks
-#   make crash   faults on real nodes: make crash SEED=1 SECONDS=300
-#   make fuzz    bad input of every kind: make fuzz SECONDS=600, or with coverage (pip install '.[fuzz]'): ENGINE=atheris
-#   make clean   removes what was built and cached (not ./data)
+#   make run        start a three-node cluster in ./data; connect with: redis-cli -p 7001
+#   make lint       run ruff, the format check, mypy and the import contracts
+#   make test       lint, then unit, contract and integration tests; installs nothing outside the checkout
+#   make test-all   `make test`, then property, fuzz, simulation, release, compatibility and crash tests;
+#                   as root, installs the tools that they need with apt
+#   make lowest     run a subset of the tests with the lowest dependency versions that pyproject.toml allows
+#   make lock       update tests/requirements.txt after a dependency change; UPGRADE=1 selects the newest versions
+#   make libraries  run Celery, BullMQ, Sidekiq and other libraries while nodes are killed
+#   make sim        simulate clusters under faults: make sim SEED=1 SECONDS=300 (see docs/simulation.md)
+#   make crash      inject faults into real nodes: make crash SEED=1 SECONDS=300
+#   make fuzz       fuzz with malformed input: make fuzz SECONDS=600;
+#                   ENGINE=atheris is coverage-guided and needs: pip install '.[fuzz]'
+#   make bench      run the benchmarks
+#   make clean      remove build output and caches (keeps ./data)
 
 PYTHON ?= $(shell .ci/python)
 BIN := .venv/bin
 SOURCES := respkv tests
+LOCK := tests/requirements.txt
 
-# Each dependency is used by one of these, as the product uses it; test_replace_file runs whole nodes.
-LOWEST := unit/shard/test_messages integration/test_cli integration/test_client unit/cluster/test_codec \
-	unit/commands/test_conditional unit/config/test_config unit/keyspace/test_expiry integration/test_listener \
+# Together these tests exercise every runtime dependency; test_replace_file starts real nodes.
+LOWEST := unit/shard/test_messages integration/test_cli unit/cluster/test_codec \
+	unit/commands/test_conditional unit/config/test_config unit/storage/test_deadlines integration/test_listener \
 	unit/test_metrics_and_log unit/cluster/test_peers unit/raft/test_pysyncobj_adapter unit/keyspace/test_rdb \
 	integration/test_replace_file unit/resp/test_parser unit/keyspace/test_suspension
 
-# These compare with the newest Redis, too.
+# These compatibility tests run a second time, against Redis 8.
 NEWER := command_docs later_versions moving
 
 SEED ?= 0
 SECONDS ?= 60
 ENGINE ?= seeds
 
-.PHONY: run test test-all lint libraries lowest sim bench crash fuzz clean
+.PHONY: run test test-all lint libraries lowest lock sim bench crash fuzz clean
 .DEFAULT_GOAL := run
 
 run: .venv/.stamp
 	$(BIN)/respkv cluster ./data
 
 test: lint
-	$(BIN)/pytest -q -n 2 tests/unit tests/integration
+	$(BIN)/pytest -q -n 2 tests/unit tests/contract tests/integration
 
 test-all: test
 	@.ci/redis
@@ -62,6 +66,13 @@ libraries: .venv/.stamp-dev
 lowest: .venv-lowest/.stamp
 	.venv-lowest/bin/pytest -q -n 2 $(LOWEST:%=tests/%.py)
 
+# The lock file covers every platform and every supported Python version. uv is needed only to write it.
+lock:
+	$(PYTHON) -m venv build/uv
+	build/uv/bin/pip install --quiet --disable-pip-version-check --upgrade uv
+	build/uv/bin/uv pip compile pyproject.toml --quiet --extra dev --universal --python-version 3.11 --no-annotate \
+		--custom-compile-command 'make lock' --output-file $(LOCK) $(if $(UPGRADE),--upgrade)
+
 sim: .venv/.stamp-dev
 	SECONDS=$(SECONDS) SEED=$(SEED) $(BIN)/python -m tests.sim
 
@@ -83,8 +94,8 @@ clean:
 	.ci/venv $(PYTHON) .
 	@touch $@
 
-.venv/.stamp-dev: pyproject.toml
-	.ci/venv $(PYTHON) '.[dev]'
+.venv/.stamp-dev: pyproject.toml $(LOCK)
+	.ci/venv $(PYTHON) '.[dev]' .venv $(LOCK)
 	@touch $@ .venv/.stamp
 
 .venv-lowest/.stamp: pyproject.toml
