@@ -57,8 +57,8 @@ def pfadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key = args[1]
     value = _value(db, key)
     try:
-        updates = map(hyperloglog.place, args[2:])
-        found = hyperloglog.raised(value or EMPTY, updates, db.encodings.hyperloglog_bytes)
+        updates = map(hyperloglog.hash_element, args[2:])
+        found = hyperloglog.updated(value or EMPTY, updates, db.encodings.hyperloglog_bytes)
     except Corrupted:
         raise errors.corrupted_hyperloglog() from None
     if value is not None and not found.changed:
@@ -183,9 +183,9 @@ def pfselftest(call: object) -> Reply:
         raise errors.generic("TESTFAILED registers changed when packed and unpacked")
     elements = [random.randbytes(8) for _ in range(1000)]
     for count in (1, 10, 100, 1000):
-        updates = list(map(hyperloglog.place, elements[:count]))
+        updates = list(map(hyperloglog.hash_element, elements[:count]))
         sparse, dense = (
-            hyperloglog.estimate(hyperloglog.registers_of(bytes(hyperloglog.raised(value, updates, 3000).data)))
+            hyperloglog.estimate(hyperloglog.registers_of(bytes(hyperloglog.updated(value, updates, 3000).data)))
             for value in (EMPTY, hyperloglog.dense(EMPTY))
         )
         if sparse != dense:

@@ -81,7 +81,7 @@ def murmur64(data: bytes) -> int:
     return found ^ found >> 47
 
 
-def place(element: bytes) -> tuple[int, int]:
+def hash_element(element: bytes) -> tuple[int, int]:
     """Hashes an element to a register number and the minimum value of that register."""
     found = murmur64(element)
     rest = found >> 14 | 1 << _HASH_BITS
@@ -230,7 +230,7 @@ def is_dense(value: bytes) -> bool:
     return value[4] == 0
 
 
-def raised(value: bytes, updates: Iterable[tuple[int, int]], sparse_bytes_max: int) -> Dense | Sparse:
+def updated(value: bytes, updates: Iterable[tuple[int, int]], sparse_bytes_max: int) -> Dense | Sparse:
     """Returns `value` with each `(register, least)` update applied, converted to dense if necessary. Raises
     Corrupted."""
     found = Dense(value) if is_dense(value) else Sparse(value, sparse_bytes_max)
@@ -307,7 +307,7 @@ def merged(value: bytes, others: Sequence[bytes], sparse_bytes_max: int) -> Dens
         found: Dense | Sparse = Dense(pack(value[:HEADER_BYTES], registers))
     else:
         updates = ((register, least) for register, least in enumerate(registers) if least)
-        found = raised(value, updates, sparse_bytes_max)
+        found = updated(value, updates, sparse_bytes_max)
     found.invalidate_estimate()
     return found
 

@@ -55,7 +55,7 @@ from respkv.server.metrics.traffic import Traffic
 from respkv.server.routing import SlotRouter
 from respkv.shard.handle import Proposer
 from respkv.shard.replica.replica import Replica
-from respkv.storage import Snapshot
+from respkv.storage.engine import Snapshot
 
 log = structlog.get_logger()
 

@@ -210,7 +210,7 @@ def test_numbers_of_parts_are_never_given_again(tmp_path: Path, monkeypatch: pyt
             value = world.db.changing(HashValue, b"h")
             root, new = value.root, b"%d" % number
             assert isinstance(root, Root)
-            path, page = value._way(0, crc32(new))
+            path, page = value._descend(0, crc32(new))
             pages_beside = [world.db.pages.child(root, 0, path[-1][0], at) for at in range(len(path[-1][0]))]
             other = next((each for each in pages_beside if each is not page and len(each) > 2), None)
             if len(path) > 1 and len(page) == 4 and isinstance(other, Fields):

@@ -330,7 +330,7 @@ class SimNode:
             self.journal._failed = True
             self.journal.close()
         for replica in self.replicas.values():
-            for task in (replica.upkeep.round, replica.cleanup.round):
+            for task in (replica.maintenance.round, replica.cleanup.round):
                 if task is not None:
                     task.close()  # type: ignore[attr-defined]
             for sender in replica.snapshots.senders.values():

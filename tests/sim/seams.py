@@ -284,9 +284,9 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         (timeofday_module, "time", SimTime()),
         (executor_module, "LONG_RUN_S", math.inf),  # it is measured in real time
         (placement_module, "BUSY_PER_S", world.scenario.busy_per_s),
-        (placement_module, "LOOK_S", 0.3),
+        (placement_module, "SAMPLE_EVERY_S", 0.3),
         (placement_module, "QUIET_S", world.return_after_s),
-        (placement_module, "REST_S", world.return_after_s),
+        (placement_module, "BACKOFF_S", world.return_after_s),
         (replica_module, "Machine", SimMachine),
         (store_module, "LAYOUT", {**LAYOUT, "bucket_of": few_buckets}),
         (reads_module, "Read", SimRead),

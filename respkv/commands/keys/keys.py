@@ -32,7 +32,7 @@ def expire_keys(db: Db, keys: list[bytes]) -> int:
         if hash_key is None:
             count += db.remove_expired(key)
         elif fields_max > 0:  # otherwise the timer stays due and fires again
-            fields_max -= timers.ring(db, hash_key, fields_max)
+            fields_max -= timers.fire(db, hash_key, fields_max)
     return count
 
 

@@ -23,7 +23,7 @@ class HashValue(Mapping):
 
     def _page(self, field: bytes) -> Fields:
         root: Any = self.root
-        page: Fields = self._way(0, crc32(field))[1] if type(root) is Root else root
+        page: Fields = self._descend(0, crc32(field))[1] if type(root) is Root else root
         return page
 
     def get(self, field: bytes) -> bytes | None:
@@ -58,7 +58,7 @@ class HashValue(Mapping):
     def expire(self, field: bytes, at_ms: int) -> None:
         """Sets the expiry of an existing field; 0 removes it."""
         self._change()
-        path, page = self._way(0, crc32(field))
+        path, page = self._descend(0, crc32(field))
         page.expire(field, at_ms)
         count_items(path, 0)
 

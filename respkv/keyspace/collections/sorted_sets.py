@@ -28,7 +28,7 @@ class SortedSetValue(Mapping):
 
     def set_score(self, member: bytes, score: float) -> float | None:
         """Sets the score of `member` and returns its previous score; None if it is new."""
-        path, page = self._way(0, crc32(member))
+        path, page = self._descend(0, crc32(member))
         before: float | None = page.data.get(member)
         if before != score:
             self._change()
@@ -55,7 +55,7 @@ class SortedSetValue(Mapping):
                 root.order.log = ()
             return
         if before is not None:
-            path, ranks = self._way(1, (before, member))
+            path, ranks = self._descend(1, (before, member))
             ranks.remove((before, member))
             if after is not None and ranks.surrounds(after):
                 ranks.add((after, member))
@@ -63,7 +63,7 @@ class SortedSetValue(Mapping):
                 return
             count_items(path, -1)
         if after is not None:
-            path, ranks = self._way(1, (after, member))
+            path, ranks = self._descend(1, (after, member))
             ranks.add((after, member))
             count_items(path, 1)
 
@@ -73,7 +73,7 @@ class SortedSetValue(Mapping):
         if not isinstance(root, Root):
             assert isinstance(root, Fields)
             return root.ranked().rank_of(order)
-        path, ranks = self._way(1, order)
+        path, ranks = self._descend(1, order)
         before: int = ranks.rank_of(order)
         return before + sum([node.before(at) for node, at in path])
 

@@ -102,7 +102,7 @@ class StreamValue(Collection):
     # --- rows
 
     def _get(self, order: int, key: bytes) -> Any:
-        return self._way(order, key)[1].get(key) if len(self.root.tops[order]) else None
+        return self._descend(order, key)[1].get(key) if len(self.root.tops[order]) else None
 
     def _put(self, order: int, key: bytes, row: Any) -> None:
         self._change()
@@ -112,7 +112,7 @@ class StreamValue(Collection):
             top.height = 0
             root.base_bytes = 0  # the next record must be an image
             root.add_first(top, [], [])
-        path, page = self._way(order, key)
+        path, page = self._descend(order, key)
         count_items(path, page.put(key, row))
 
     def _remove(self, order: int, key: bytes) -> bool:
@@ -123,7 +123,7 @@ class StreamValue(Collection):
         """Removes up to `limit` rows with keys from `start` to `end` inclusive, and returns their number."""
         removed = 0
         while removed < limit and any(self.root.tops[order].counts):
-            path, page = self._way(order, start)
+            path, page = self._descend(order, start)
             first = bisect_left(page.keys, start)
             last = min(bisect_right(page.keys, end), first + limit - removed)
             if first < last:
@@ -143,7 +143,7 @@ class StreamValue(Collection):
             return
         following: Any = start
         while following is not None and following <= end:
-            path, page = self._way(order, following)
+            path, page = self._descend(order, following)
             at = bisect_left(page.keys, start)
             for key, row in zip(page.keys[at:], page.rows[at:], strict=True):
                 if key > end:
@@ -156,7 +156,7 @@ class StreamValue(Collection):
         top = self.root.tops[order]
         if not len(top):
             return
-        path, page = self._way(order, end)
+        path, page = self._descend(order, end)
         before = sum(sum(node.counts[:at]) for node, at in path)
         stop = bisect_right(page.keys, end)
         while True:
@@ -232,7 +232,7 @@ class StreamValue(Collection):
         """The number of entries whose id is below `entry_id`."""
         if not len(self.root.tops[_ENTRIES]):
             return 0
-        path, page = self._way(_ENTRIES, entry_id)
+        path, page = self._descend(_ENTRIES, entry_id)
         return sum(sum(node.counts[:at]) for node, at in path) + bisect_left(page.keys, entry_id)
 
     def trim(self, count: int) -> int:

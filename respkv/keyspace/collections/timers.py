@@ -52,7 +52,7 @@ def _remove(db: CollectionOwner, value: HashValue, fields_max: int) -> int:
     return examined
 
 
-def ring(db: CollectionOwner, key: bytes, fields_max: int) -> int:
+def fire(db: CollectionOwner, key: bytes, fields_max: int) -> int:
     """Handles the expired timer of the hash under `key`: removes expired fields and resets the timer. Returns the
     number of fields examined."""
     value = db.collection(HashValue, key, whole=False) if db.type_of(key) == HASH else None

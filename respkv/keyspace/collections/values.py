@@ -91,7 +91,7 @@ class Collection:
             self.root = self.page_of(self.key, ())
             self._is_open = False
 
-    def _way(self, order: int, target: Bound) -> tuple[Path, Any]:
+    def _descend(self, order: int, target: Bound) -> tuple[Path, Any]:
         """Descends tree number `order` to the leaf page whose range contains `target`. Returns the path and the page;
         for a small collection, an empty path and its only page."""
         root: Any = self.root
@@ -160,14 +160,14 @@ class Mapping(Collection):
     def get(self, field: bytes) -> Any:
         """The value of `field`; None if it is absent."""
         root: Any = self.root
-        return (self._way(0, crc32(field))[1] if type(root) is Root else root).data.get(field)
+        return (self._descend(0, crc32(field))[1] if type(root) is Root else root).data.get(field)
 
     def __contains__(self, field: bytes) -> bool:
         return self.get(field) is not None
 
     def put(self, field: bytes, value: Any) -> bool:
         """Sets `field` and returns whether it is new."""
-        path, page = self._way(0, crc32(field))
+        path, page = self._descend(0, crc32(field))
         before = page.data.get(field)
         if before is True:  # a member of a set
             return False
@@ -186,7 +186,7 @@ class Mapping(Collection):
 
     def pop(self, field: bytes) -> Any:
         """Removes `field` and returns its value; None if it is absent."""
-        path, page = self._way(0, crc32(field))
+        path, page = self._descend(0, crc32(field))
         value = page.data.get(field)
         if page.expiries and self._has_expired(page.expiries, field):
             return None

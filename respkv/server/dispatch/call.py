@@ -25,7 +25,7 @@ from respkv.server.session.request import Request
 from respkv.server.session.session import Session, command_name
 from respkv.shard.pipeline.batcher import Caller, finish
 from respkv.shard.replica.replica import Replica
-from respkv.storage import Snapshot
+from respkv.storage.engine import Snapshot
 
 log = structlog.get_logger()
 

@@ -80,14 +80,14 @@ class Upkeep:
     def start(self) -> None:
         """Starts a round unless one is in progress."""
         if self.round is None or self.round.done():
-            self.round = asyncio.get_running_loop().create_task(self._keep_up())
+            self.round = asyncio.get_running_loop().create_task(self._run_round())
 
     def stop(self) -> None:
         if self.round is not None:
             self.round.cancel()
             self.round = None
 
-    async def _keep_up(self) -> None:
+    async def _run_round(self) -> None:
         engine = self.engine
         engine.is_busy = (engine.written_bytes - self._seen_bytes) * BUSY_ROUNDS >= engine.segment_bytes
         self._seen_bytes = engine.written_bytes

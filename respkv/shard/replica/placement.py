@@ -15,70 +15,70 @@ from collections.abc import Mapping
 BUSY_PER_S = 500  # below this command rate, leadership does not follow clients
 MOVE_SHARE = 0.75  # the share of commands that attracts leadership to a node
 STAY_SHARE = 0.5  # the share that keeps it there
-LOOK_S = 1.0
-LOOKS = 2  # consecutive samples that must agree
+SAMPLE_EVERY_S = 1.0
+AGREEING_SAMPLES = 2  # consecutive samples that must agree
 QUIET_S = 5.0  # leadership returns to the preferred replica after this long below `BUSY_PER_S`
-REST_S = 10.0
+BACKOFF_S = 10.0
 
 
 class Placement:
-    """The placement decision of one replica while it leads. `home` is the node that should lead.
+    """The placement decision of one replica while it leads. `target` is the node that should lead.
 
     `replicas` are node ids, with the preferred leader first. Times are in seconds of any one clock.
     """
 
     def __init__(self, replicas: tuple[str, ...]) -> None:
-        self.home = replicas[0]
+        self.target = replicas[0]
         self._replicas = replicas
-        self._followed = False  # `home` was chosen for its clients
-        self._next = self.home
+        self._followed = False  # `target` was chosen for its clients
+        self._next = self.target
         self._agreed = 0
-        self._looked_at = self._busy_at = 0.0
+        self._sampled_at = self._busy_at = 0.0
         self._backoff_until: dict[str, float] = {}
 
     def begin(self, node: str, giver: str | None, now: float) -> None:
         """Resets the state when this replica, on `node`, becomes leader. `giver` is the node that transferred
         leadership to it, if any."""
-        self.home = node
+        self.target = node
         self._followed = False
         self._agreed = 0
-        self._looked_at = self._busy_at = now
-        self._backoff_until = {} if giver is None else {giver: now + REST_S}
+        self._sampled_at = self._busy_at = now
+        self._backoff_until = {} if giver is None else {giver: now + BACKOFF_S}
 
     def is_due(self, now: float) -> bool:
         """Whether it is time to take the next sample."""
-        return now - self._looked_at >= LOOK_S
+        return now - self._sampled_at >= SAMPLE_EVERY_S
 
-    def look(self, counts: Mapping[str, int], now: float) -> None:
+    def sample(self, counts: Mapping[str, int], now: float) -> None:
         """Takes a sample. `counts` is the number of commands that arrived through each node since the previous one."""
-        elapsed_s, self._looked_at = now - self._looked_at, now
+        elapsed_s, self._sampled_at = now - self._sampled_at, now
         total = sum(counts.values())
         if total < BUSY_PER_S * elapsed_s or total == 0:
             self._agreed = 0
             if now - self._busy_at >= QUIET_S:
-                self.settle()
+                self.reset_target()
             return
         self._busy_at = now
         busiest = max(counts, key=counts.__getitem__)
         follows = counts[busiest] >= MOVE_SHARE * total and busiest in self._replicas
-        if not follows and self._followed and counts.get(self.home, 0) >= STAY_SHARE * total:
+        if not follows and self._followed and counts.get(self.target, 0) >= STAY_SHARE * total:
             self._agreed = 0
             return
         wanted = busiest if follows else self._replicas[0]
         if wanted != self._next:
             self._next, self._agreed = wanted, 0
         self._agreed += 1
-        if self._agreed >= LOOKS:
-            self.home, self._followed = wanted, follows
+        if self._agreed >= AGREEING_SAMPLES:
+            self.target, self._followed = wanted, follows
 
-    def settle(self) -> None:
+    def reset_target(self) -> None:
         """Makes the preferred replica the target again."""
-        self.home, self._followed, self._agreed = self._replicas[0], False, 0
+        self.target, self._followed, self._agreed = self._replicas[0], False, 0
 
-    def rests(self, now: float) -> bool:
-        """Whether leadership transfers to `home` are currently backed off."""
-        return now < self._backoff_until.get(self.home, now)
+    def is_backing_off(self, now: float) -> bool:
+        """Whether leadership transfers to `target` are currently backed off."""
+        return now < self._backoff_until.get(self.target, now)
 
-    def tried(self, now: float) -> None:
-        """Records a leadership transfer to `home`, so that a failed one is not retried for `REST_S`."""
-        self._backoff_until[self.home] = now + REST_S
+    def note_transfer(self, now: float) -> None:
+        """Records a leadership transfer to `target`, so that a failed one is not retried for `BACKOFF_S`."""
+        self._backoff_until[self.target] = now + BACKOFF_S

@@ -108,7 +108,7 @@ class Replica:
             lease=config.read_mode == "lease",
         )
         self.snapshots = Snapshots(self.group, send=send, now=now)
-        self.upkeep = Upkeep(
+        self.maintenance = Upkeep(
             self.engine,
             self.group,
             config,
@@ -299,7 +299,7 @@ class Replica:
     def _close_files(self, *, discard: bool = False) -> None:
         """Stops all background work on the files and closes the engine. With `discard`, the files are not synced."""
         self.cleanup.stop()
-        self.upkeep.stop()
+        self.maintenance.stop()
         self.snapshots.stop()
         self.receiver.drop()
         self._close_engine(discard=discard)
@@ -307,14 +307,14 @@ class Replica:
     def _close_engine(self, *, discard: bool = False) -> None:
         self.leading.abandon_run()
         self.proposer.applying.abort()  # no descriptor may be closed while it is written to
-        with self.upkeep.files:
+        with self.maintenance.files:
             if discard:
                 self.engine.fail()
             self.engine.close()
 
     def _use(self, engine: Engine) -> None:
         self.engine = engine
-        self.upkeep.use(engine)
+        self.maintenance.use(engine)
         self.proposer.use(self.machine.successor(engine))
         self.proposer.installed()
         self._notify_system_listeners()
@@ -329,21 +329,21 @@ class Replica:
         if self._may_send_snapshot():
             self.snapshots.begin(wanted, self.engine)
         else:
-            self.upkeep.verify_wanted = True
+            self.maintenance.verify_wanted = True
 
     def _may_send_snapshot(self) -> bool:
         """Whether the files may be sent as a snapshot: they were verified recently or, if they are corrupt, no other
         replica can lead."""
         if self.damage is not None:
             return not any(self._may_lead(name) for name in self.shard.replicas)
-        return self.upkeep.verified_lately
+        return self.maintenance.verified_lately
 
     def _install(self, index: int, term: int) -> None:
         """Replaces the state with the snapshot that was received."""
         try:
             self.store.check_incoming()
             self.cleanup.stop()
-            self.upkeep.stop()
+            self.maintenance.stop()
             self._close_engine()
             self._use(self.store.install(index, term))
             self.group.installed(index, term)
@@ -364,7 +364,7 @@ class Replica:
         self.machine.db.idle.observe()
         self.cleanup.start()
         self.receiver.outrun(self.group.applied)
-        self.upkeep.start()
+        self.maintenance.start()
 
     def place_leader(self, settled_s: float = 3.0, *, follow_clients: bool = True) -> None:
         """Transfers leadership to the node that `Placement` chooses. Call this about once a second.
@@ -376,17 +376,17 @@ class Replica:
         if not group.leader or self.damage is not None or group.transferring is not None or self.leading.is_suspended:
             return
         if not follow_clients or self.proposer.refusal is not None:  # other nodes' clients may still write elsewhere
-            placement.settle()
+            placement.reset_target()
         elif placement.is_due(now):
-            placement.look(self.proposer.take_command_counts(), now)
-        home = placement.home
-        if home == self.node or now - self._led_since < settled_s or placement.rests(now):
+            placement.sample(self.proposer.take_command_counts(), now)
+        target = placement.target
+        if target == self.node or now - self._led_since < settled_s or placement.is_backing_off(now):
             return
-        if self._may_lead(home) and group.lag()[home] < 1000:
-            returns = home == self.shard.replicas[0]
-            log.info("leadership_returned" if returns else "leadership_follows_clients", shard=self.shard.id, to=home)
-            placement.tried(now)
-            group.transfer(home)
+        if self._may_lead(target) and group.lag()[target] < 1000:
+            returns = target == self.shard.replicas[0]
+            log.info("leadership_returned" if returns else "leadership_follows_clients", shard=self.shard.id, to=target)
+            placement.note_transfer(now)
+            group.transfer(target)
 
     def step_aside(self) -> None:
         """Transfers leadership before a shutdown and stops campaigning. Call it again if this replica still becomes

@@ -106,8 +106,8 @@ def test_the_encoding_is_sparse_up_to_a_limit(shard: OneShard) -> None:
 def test_corrupt_values_are_rejected_or_counted(shard: OneShard) -> None:
     rng = random.Random(1)
     for count in [3] * 100 + [300] * 50 + [3000] * 20:
-        places = [hyperloglog.place(rng.randbytes(8)) for _ in range(count)]
-        value = bytearray(hyperloglog.raised(hyperloglog.EMPTY, places, 3000).data)
+        places = [hyperloglog.hash_element(rng.randbytes(8)) for _ in range(count)]
+        value = bytearray(hyperloglog.updated(hyperloglog.EMPTY, places, 3000).data)
         for _ in range(rng.randint(1, 5)):
             value[rng.randrange(len(value))] = rng.randrange(256)
         shard([b"SET", b"k", bytes(value)])

@@ -75,7 +75,7 @@ def write(replica: Replica, frames: int) -> None:
 
 
 def keep_up(replica: Replica) -> None:
-    asyncio.run(replica.upkeep._keep_up())
+    asyncio.run(replica.maintenance._run_round())
 
 
 def test_a_round_syncs_when_much_was_written(replica: Replica) -> None:
@@ -100,7 +100,7 @@ def test_what_is_written_during_long_background_work_is_synced_meanwhile(replica
             write(replica, 1)
 
     write(replica, 2 * ((64 << 10) // FRAME_BYTES + 2))  # files are full, and want to be sealed, counted and hinted
-    replica.upkeep._worker.meanwhile = meanwhile  # type: ignore[attr-defined]
+    replica.maintenance._worker.meanwhile = meanwhile  # type: ignore[attr-defined]
     keep_up(replica)
     assert len(unsynced) == 40
     assert max(unsynced) <= SYNC_BYTES // FRAME_BYTES
@@ -145,7 +145,7 @@ def trimmed_to(replica: Replica, entries: int) -> int:
         write_entry(replica)
         replica._journal.flush_and_wait()
         replica.engine.flush()
-        replica.upkeep._trim()
+        replica.maintenance._trim()
         replica._journal.flush_and_wait()
         replica._journal.release()
     return replica.group.log.base_index
@@ -157,7 +157,7 @@ def held_from(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> int:
     base = trimmed_to(replica, 2 * KEEP_ENTRIES)
     assert base == replica.engine.applied - KEEP_ENTRIES
     held = base + 5
-    monkeypatch.setattr(replica.upkeep, "_trimmable", lambda index: min(index, held))
+    monkeypatch.setattr(replica.maintenance, "_trimmable", lambda index: min(index, held))
     return held
 
 
@@ -165,7 +165,7 @@ def test_the_log_is_not_trimmed_beyond_a_snapshot_under_way(
     replica: Replica, held_from: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert trimmed_to(replica, 3 * KEEP_ENTRIES) == held_from
-    monkeypatch.setattr(replica.upkeep, "_trimmable", lambda index: index)
+    monkeypatch.setattr(replica.maintenance, "_trimmable", lambda index: index)
     assert trimmed_to(replica, 1) == replica.engine.applied - KEEP_ENTRIES
 
 
@@ -188,10 +188,10 @@ def test_a_shard_that_holds_old_segments_for_a_snapshot_lets_them_go_when_others
     monkeypatch.setattr(Journal, "file_bytes", property(lambda _: size))
     monkeypatch.setattr(replica._journal, "pinned", lambda: {0: applied})
     size = 2 * config.journal_segment_bytes + maintenance.KEEP_TIMES_MAX * config.journal_keep_bytes
-    replica.upkeep._trim()
+    replica.maintenance._trim()
     assert replica.group.log.base_index <= held_from
     size += 1
-    replica.upkeep._trim()
+    replica.maintenance._trim()
     assert replica.group.log.base_index == applied
 
 
@@ -217,9 +217,9 @@ def test_what_is_written_during_a_verification_is_synced_and_trimmed_meanwhile(r
     for _ in range(2 * (64 << 10) // FRAME_BYTES):
         write_entry(replica)
     keep_up(replica)  # files that are full are finished
-    replica.upkeep._worker.meanwhile = meanwhile  # type: ignore[attr-defined]
-    replica.upkeep.verify_wanted = True
-    asyncio.run(replica.upkeep._verify(cask))
+    replica.maintenance._worker.meanwhile = meanwhile  # type: ignore[attr-defined]
+    replica.maintenance.verify_wanted = True
+    asyncio.run(replica.maintenance._verify(cask))
     assert len(unsynced) > 20
     assert max(unsynced[2:]) <= SYNC_BYTES // FRAME_BYTES
     assert max(entries[2:]) <= KEEP_ENTRIES + SYNC_BYTES // FRAME_BYTES + 1
@@ -235,18 +235,18 @@ def test_a_wish_for_a_verification_that_is_repeated_while_it_runs_is_met_by_it(r
         return verify()
 
     def wish() -> None:
-        if not replica.upkeep.verified_lately:
-            replica.upkeep.verify_wanted = True
+        if not replica.maintenance.verified_lately:
+            replica.maintenance.verify_wanted = True
 
     write(replica, 2 * (64 << 10) // FRAME_BYTES)
     keep_up(replica)
     replica.engine.verify = counted  # type: ignore[method-assign]
-    replica.upkeep._worker.meanwhile = wish  # type: ignore[attr-defined]
+    replica.maintenance._worker.meanwhile = wish  # type: ignore[attr-defined]
     wish()
     for _ in range(3):
         keep_up(replica)
     assert begun == 1
-    assert replica.upkeep.verified_lately
+    assert replica.maintenance.verified_lately
 
 
 def test_a_verification_that_finds_damage_has_met_the_wish_but_verified_nothing(
@@ -258,9 +258,9 @@ def test_a_verification_that_finds_damage_has_met_the_wish_but_verified_nothing(
 
     found: list[Damaged] = []
     monkeypatch.setattr(replica.engine, "verify", verify)
-    monkeypatch.setattr(replica.upkeep, "_damaged", found.append)
-    replica.upkeep.verify_wanted = True
+    monkeypatch.setattr(replica.maintenance, "_damaged", found.append)
+    replica.maintenance.verify_wanted = True
     keep_up(replica)
     assert found
-    assert not replica.upkeep.verify_wanted
-    assert not replica.upkeep.verified_lately
+    assert not replica.maintenance.verify_wanted
+    assert not replica.maintenance.verified_lately

@@ -194,7 +194,7 @@ def test_the_upkeep_removes_a_snapshot_that_has_become_pointless(
     asked: list[int] = []
     monkeypatch.setattr(replica.receiver, "outrun", asked.append)
     monkeypatch.setattr(replica.cleanup, "start", lambda: None)
-    monkeypatch.setattr(replica.upkeep, "start", lambda: None)
+    monkeypatch.setattr(replica.maintenance, "start", lambda: None)
     replica.start_upkeep()
     assert asked == [replica.group.applied]
 
