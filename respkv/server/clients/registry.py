@@ -126,7 +126,7 @@ class ClientRegistry(Mapping[int, Connection]):
         staying = [connection for connection in self.values() if not connection.closing]
         surplus = len(staying) - self._config.config.maxclients
         if surplus > 0:
-            log.warning("clients_closed", count=surplus, reason="files need their descriptors")
+            log.warning("clients_closed", count=surplus, reason="data files need the file descriptors")
             for connection in sorted(staying, key=lambda each: each.session.last_at)[:surplus]:
                 connection.abort()
 
