@@ -1,4 +1,4 @@
-"""What all tests share: hypothesis profiles, and no settings of the machine leaking in."""
+"""Shared test configuration: Hypothesis profiles and isolation from the developer's environment."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "default"))
 
 @pytest.fixture(autouse=True)
 def _no_settings_from_outside(monkeypatch: pytest.MonkeyPatch) -> None:
-    """RESPKV_... variables of the person who runs the tests must not reach them."""
+    """Removes the developer's RESPKV_* environment variables so that they cannot affect a test."""
     for name in os.environ:
         if name.startswith("RESPKV_"):
             monkeypatch.delenv(name)
@@ -26,15 +26,16 @@ def _no_settings_from_outside(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def _pages_as_short_as_journals() -> None:
-    """Where segments have a few kilobytes, what earlier uses have left in them must outlast the next write, too."""
+    """Shrinks the journal's page size so that stale data in small, reused segments survives the next write."""
     journal.PAGESIZE = 64
 
 
 @pytest.fixture(scope="session", autouse=True)
 def _default_signals_in_children() -> None:
-    """Under `nohup` or in a background job these signals are ignored, and child processes would inherit that.
+    """Restores default signal handling in child processes when pytest runs under `nohup` or as a background job.
 
-    A handler that does nothing has the same effect on pytest, but `exec` resets it to the default action.
+    Children inherit ignored signals. A no-op handler has the same effect on pytest, but `exec` resets it to the default
+    action.
     """
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
         if signal.getsignal(number) is signal.SIG_IGN:
@@ -43,7 +44,7 @@ def _default_signals_in_children() -> None:
 
 @pytest.fixture
 def unused_port() -> int:
-    """A TCP port of this machine that nobody listens on at the moment."""
+    """Returns a local TCP port that is currently free."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return int(probe.getsockname()[1])

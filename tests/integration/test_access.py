@@ -1,4 +1,4 @@
-"""Who may do what on a running node: logging in, being refused, being thrown out; and doors that are closed."""
+"""Tests access control on a running node: authentication, ACL rules, protected mode and renamed commands."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def log_of(admin: Wire) -> list[dict[str, object]]:
     ]
 
 
-def test_the_keys_of_migrate_are_where_its_options_leave_them(admin: Wire) -> None:
+def test_acl_finds_the_keys_of_migrate_after_its_options(admin: Wire) -> None:
     admin("ACL SETUSER mover reset on >pw ~mine +migrate")
     migrate = [b"ACL", b"DRYRUN", b"mover", b"MIGRATE", b"host", b"1"]
     for words, may in (
@@ -46,7 +46,7 @@ def test_the_keys_of_migrate_are_where_its_options_leave_them(admin: Wire) -> No
         assert (admin([*migrate, *words]) == b"OK") == may, words
 
 
-def test_what_a_user_may_not_do_is_refused_and_written_down(port: int, admin: Wire) -> None:
+def test_denied_commands_are_rejected_and_recorded_in_the_acl_log(port: int, admin: Wire) -> None:
     admin("ACL LOG RESET")
     admin("ACL SETUSER alice reset on >pw ~mine:* %R~shared:* +@all -flushall -config|set")
     with Wire(port) as alice:
@@ -62,7 +62,7 @@ def test_what_a_user_may_not_do_is_refused_and_written_down(port: int, admin: Wi
             words = "|".join(name.lower().split()[:2]) if "CONFIG" in name else name.lower()
             assert str(alice(name)) == f"NOPERM this user has no permissions to run the '{words}' command"
         assert isinstance(alice("CONFIG GET timeout"), list)
-        # What follows in one packet with allowed commands is looked at, too.
+        # A denied command is also caught in a pipeline of allowed commands.
         alice.send("GET mine:1", "GET other", "GET mine:1")
         assert alice.rest_of_line() + alice.rest_of_line() == b"$1\r\nv\r\n"
         assert alice.rest_of_line().startswith(b"-NOPERM")
@@ -76,21 +76,21 @@ def test_what_a_user_may_not_do_is_refused_and_written_down(port: int, admin: Wi
     assert b"user=alice" in bytes(newest["client-info"])  # type: ignore[call-overload]
 
 
-def test_a_change_counts_at_once_for_who_is_connected(port: int, admin: Wire) -> None:
+def test_acl_changes_apply_immediately_to_connected_clients(port: int, admin: Wire) -> None:
     admin("ACL SETUSER bob reset on nopass ~* +@all")
     with Wire(port) as bob:
         assert bob("AUTH bob whatever") == b"OK"
         assert bob("SET k v") == b"OK"
         admin("ACL SETUSER bob resetkeys")
         assert str(bob("GET k")).startswith("NOPERM")
-        admin("ACL SETUSER bob off")  # as in Redis: nobody logs in any more, who has stays
+        admin("ACL SETUSER bob off")  # as in Redis: new logins fail, existing sessions continue
         assert bob("PING") == b"PONG"
         assert str(bob("AUTH bob whatever")).startswith("WRONGPASS")
         assert admin("ACL DELUSER bob nobody") == 1
         assert bob.rest() == b""
 
 
-def test_who_deletes_himself_still_gets_the_reply(port: int, admin: Wire) -> None:
+def test_a_user_that_deletes_itself_gets_the_reply_before_the_disconnect(port: int, admin: Wire) -> None:
     admin("ACL SETUSER carol reset on nopass +acl")
     with Wire(port) as carol:
         carol("AUTH carol x")
@@ -98,14 +98,14 @@ def test_who_deletes_himself_still_gets_the_reply(port: int, admin: Wire) -> Non
         assert carol.rest() == b":1\r\n"
 
 
-def test_what_is_sent_behind_a_change_sees_it(port: int) -> None:
+def test_commands_pipelined_after_an_acl_change_see_it(port: int) -> None:
     with Wire(port) as wire:
         wire.send("ACL SETUSER dave on >pw +acl|whoami", "AUTH dave pw", "ACL WHOAMI", "ACL LIST")
         assert [wire.rest_of_line() for _ in range(4)] == [b"+OK\r\n", b"+OK\r\n", b"$4\r\n", b"dave\r\n"]
         assert wire.rest_of_line() == b"-NOPERM this user has no permissions to run the 'acl|list' command\r\n"
 
 
-def test_a_refused_rule_changes_nothing(admin: Wire) -> None:
+def test_an_invalid_acl_rule_changes_nothing(admin: Wire) -> None:
     admin("ACL SETUSER erin reset on >pw")
     before = admin("ACL LIST")
     reply = admin("ACL SETUSER erin off +@all nonsense")
@@ -126,7 +126,7 @@ def test_clients_are_listed_and_killed_by_user(port: int, admin: Wire) -> None:
     assert str(admin("CLIENT KILL USER ghost")) == "ERR No such user 'ghost'"
 
 
-def test_without_the_default_user_one_has_to_log_in(port: int, admin: Wire) -> None:
+def test_disabling_the_default_user_requires_authentication(port: int, admin: Wire) -> None:
     admin("ACL SETUSER grace reset on >pw +@all ~*")
     with Wire(port) as grace, Wire(port) as stays:
         grace("AUTH grace pw")
@@ -139,7 +139,7 @@ def test_without_the_default_user_one_has_to_log_in(port: int, admin: Wire) -> N
                 reply = new("HELLO 3 AUTH grace pw")
                 assert isinstance(reply, (dict, list))
                 assert new("PING") == b"PONG"
-            assert stays("PING") == b"PONG"  # as in Redis: who was let in stays in
+            assert stays("PING") == b"PONG"  # as in Redis, an authenticated client stays authenticated
             with Wire(port) as waits:
                 assert str(waits("PING")) == "NOAUTH Authentication required."
                 grace("ACL SETUSER default on")
@@ -148,7 +148,7 @@ def test_without_the_default_user_one_has_to_log_in(port: int, admin: Wire) -> N
             grace("ACL SETUSER default on")
 
 
-def test_a_failed_login_is_written_down(port: int, admin: Wire) -> None:
+def test_failed_logins_are_recorded_in_the_acl_log(port: int, admin: Wire) -> None:
     admin("ACL LOG RESET")
     with Wire(port) as stranger:
         for command in ("AUTH heidi x", "AUTH heidi y", "HELLO 3 AUTH heidi z"):
@@ -163,7 +163,7 @@ def test_a_failed_login_is_written_down(port: int, admin: Wire) -> None:
     admin("CONFIG SET acllog-max-len 128")
 
 
-def test_a_transaction_is_looked_at_when_it_is_queued_and_when_it_is_run(port: int, admin: Wire) -> None:
+def test_acl_checks_a_transaction_at_queue_time_and_at_exec(port: int, admin: Wire) -> None:
     admin("ACL LOG RESET")
     admin("ACL SETUSER judy reset on nopass ~{mine}:* +multi +exec +incr +get +set +ping +acl|setuser")
     with Wire(port) as judy:
@@ -199,7 +199,7 @@ def test_a_transaction_is_looked_at_when_it_is_queued_and_when_it_is_run(port: i
     assert found >= {(b"multi", b"command", b"del"), (b"multi", b"command", b"incr"), (b"toplevel", b"command", b"get")}
 
 
-def test_requirepass_is_the_password_of_default_on_this_node(port: int, admin: Wire) -> None:
+def test_requirepass_sets_the_password_of_the_default_user(port: int, admin: Wire) -> None:
     try:
         assert admin("CONFIG SET requirepass first") == b"OK"
         with Wire(port) as new:
@@ -238,13 +238,13 @@ def test_users_survive_a_restart_and_an_acl_file_is_loaded_and_saved(tmp_path: P
         assert refusal.endswith("no change to the previously active ACL rules was performed")
         assert wire("ACL USERS") == [b"alice", b"carol", b"default"]
     file.write_text("user default on nopass ~* &* +@all\n")
-    with respkv(tmp_path, *options) as port, Wire(port) as wire:  # what was changed is the cluster's by now
+    with respkv(tmp_path, *options) as port, Wire(port) as wire:  # the stored users take precedence over the file
         assert wire("ACL USERS") == [b"alice", b"carol", b"default"]
         assert wire("ACL LOAD") == b"OK"
         assert wire("ACL USERS") == [b"default"]
 
 
-def test_users_in_the_configuration(tmp_path: Path) -> None:
+def test_users_can_be_defined_in_the_config_file(tmp_path: Path) -> None:
     config = tmp_path / "respkv.toml"
     config.write_text('user = ["alice on >pw +ping", "default on nopass ~* &* +@all -flushall"]\n')
     with respkv(tmp_path, "--config", str(config)) as port, Wire(port) as wire:
@@ -253,7 +253,7 @@ def test_users_in_the_configuration(tmp_path: Path) -> None:
 
 
 def outside_address() -> str | None:
-    """An address of this machine that is not a loopback one."""
+    """Returns a non-loopback address of this machine, or None."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
             probe.connect(("192.0.2.1", 9))
@@ -264,7 +264,7 @@ def outside_address() -> str | None:
 
 
 @pytest.mark.skipif(outside_address() is None, reason="this machine has loopback addresses only")
-def test_protected_mode_keeps_strangers_out_as_long_as_there_is_no_password(tmp_path: Path) -> None:
+def test_protected_mode_rejects_remote_clients_until_a_password_is_set(tmp_path: Path) -> None:
     address = outside_address()
     assert address is not None
     with respkv(tmp_path, "--bind", f"{HOST} {address}") as port, Wire(port) as local:
@@ -278,7 +278,7 @@ def test_protected_mode_keeps_strangers_out_as_long_as_there_is_no_password(tmp_
             with socket.socket() as probe:
                 return probe.connect_ex((address, port)) == 0
 
-        eventually(is_open)  # addresses are opened one by one
+        eventually(is_open)  # the listeners open one at a time
         assert stranger_gets().startswith(b"-DENIED Redis is running in protected mode because protected mode is")
         assert local("CONFIG SET protected-mode no") == b"OK"
         assert stranger_gets() == b"+PONG\r\n"
@@ -286,7 +286,7 @@ def test_protected_mode_keeps_strangers_out_as_long_as_there_is_no_password(tmp_
         assert stranger_gets() == b"-NOAUTH Authentication required.\r\n"
 
 
-def test_a_unix_socket_is_a_door_like_others(tmp_path: Path) -> None:
+def test_a_unix_socket_serves_clients_and_is_removed_on_shutdown(tmp_path: Path) -> None:
     path = tmp_path / "respkv.sock"
     with respkv(tmp_path, "--unixsocket", str(path), "--unixsocketperm", "700") as port:
         eventually(path.exists)
@@ -306,7 +306,7 @@ def test_a_unix_socket_is_a_door_like_others(tmp_path: Path) -> None:
 
 
 def assert_commands_are_told_as_redis_does(wire: Wire) -> None:
-    """Asked for by the new name, told under the old one; one without a name is not there."""
+    """Asserts that COMMAND looks up new names, reports original names and omits disabled commands, as Redis does."""
     told = wire("COMMAND INFO read GET admin-config|get config|get flushall ping")
     assert isinstance(told, list)
     assert [entry and entry[0] for entry in told] == [b"get", None, b"config|get", None, None, b"ping"]
@@ -329,18 +329,18 @@ def assert_commands_are_told_as_redis_does(wire: Wire) -> None:
 
 
 @pytest.mark.parametrize("nothing", ['""', "''", "\u201c\u201d", "\u2018\u2019"])
-def test_a_pair_of_quotes_is_no_name(nothing: str) -> None:
+def test_renaming_to_empty_quotes_disables_a_command(nothing: str) -> None:
     assert renamed([f"FLUSHALL {nothing}"]) == {b"flushall": b""}
 
 
-def test_quotes_around_a_new_name_do_not_belong_to_it() -> None:
+def test_quotes_around_a_new_command_name_are_stripped() -> None:
     assert renamed(["GET 'read'"]) == {b"get": b"", b"read": b"GET"}
     for name in ('"read', "\u201eread\u201c", "\u00ab\u00bb"):
         with pytest.raises(ConfigError, match="must be a command and its new name"):
             renamed([f"GET {name}"])
 
 
-def test_commands_may_have_other_names_or_none(tmp_path: Path) -> None:
+def test_commands_can_be_renamed_or_disabled(tmp_path: Path) -> None:
     config = tmp_path / "respkv.toml"
     config.write_text('rename-command = ["FLUSHALL \\"\\"", "config admin-config", "GET read", "ping ping"]\n')
     with respkv(tmp_path, "--config", str(config)) as port, Wire(port) as wire:

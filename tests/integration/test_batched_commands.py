@@ -1,4 +1,4 @@
-"""Commands that a connection runs without dispatch: which they are, and that both ways answer and count alike."""
+"""Tests which commands take the batched route, and that it replies and counts exactly like general dispatch."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SETBIT e 7 1|GETBIT e 7|GETBIT e 0|BITCOUNT e|BITPOS e 1|BITPOS none 1|incr lowe
 )
 
 
-def test_each_command_with_its_keys_behind_its_name_is_one() -> None:
+def test_commands_with_keys_right_after_the_name_are_batchable() -> None:
     found = keyed_commands(())
     assert {b"SET", b"set", b"INCR", b"MGET", b"EXPIRE", b"GETEX", b"SETBIT"} <= found.keys()
     assert not {b"PING", b"SCAN", b"OBJECT", b"BITOP", b"RENAME", b"WATCH"} & found.keys()
@@ -34,7 +34,7 @@ def test_each_command_with_its_keys_behind_its_name_is_one() -> None:
 
 
 def counted(wire: Wire) -> dict[str, str]:
-    """How often each command was called, refused and failed, and how many keys were found and not."""
+    """Returns the calls, rejections and failures of each command, and the keyspace hits and misses."""
     text = bytes(wire("INFO commandstats")).decode() + bytes(wire("INFO stats")).decode()  # type: ignore[call-overload]
     found = re.findall(r"(cmdstat_\w+):(calls=\d+).*,(rejected.*)|(keyspace_\w+):(\d+)", text)
     return {name or other: calls + errors + count for name, calls, errors, other, count in found}
@@ -42,8 +42,10 @@ def counted(wire: Wire) -> dict[str, str]:
 
 @pytest.mark.parametrize(("shards", "database"), [("1", 0), ("3", 0), ("1", 3)])
 @pytest.mark.parametrize("pipelined", [True, False])
-def test_dispatch_answers_and_counts_alike(tmp_path: Path, shards: str, database: int, pipelined: bool) -> None:
-    """Every command goes through dispatch as long as anybody wants to know of the fastest."""
+def test_batched_and_general_routes_give_the_same_replies_and_statistics(
+    tmp_path: Path, shards: str, database: int, pipelined: bool
+) -> None:
+    """A slow log threshold below one millisecond forces every command through general dispatch."""
     seen = []
     for slower_than_us in ("10000000", "999"):
         options = "--cluster-shards", shards, "--slowlog-log-slower-than", slower_than_us

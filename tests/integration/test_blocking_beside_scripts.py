@@ -1,4 +1,4 @@
-"""Blocking commands that time out while a script keeps their shard busy."""
+"""Tests blocking commands that time out while a script keeps their shard busy."""
 
 from __future__ import annotations
 
@@ -54,9 +54,9 @@ def test_blocking_commands_time_out_with_nil(cluster: TestCluster, role: str) ->
         wait_until(lambda: node.client().function_stats()[1], "a running script")
         wait_until(lambda: str(control("SET barrier 1")).startswith("BUSY"), "a busy script")
         assert [control(f"CLIENT UNBLOCK {each} TIMEOUT") for each in ids] == [1] * len(ids)
-        for _ in range(2):  # refused no earlier than the withdrawals
+        for _ in range(2):  # these are rejected no earlier than the cancellations
             assert str(control("SET barrier 1")).startswith("BUSY")
-        time.sleep(0.3)  # the leader refuses its own queue periodically
+        time.sleep(0.3)  # the leader rejects its own queued commands periodically
         assert control("SCRIPT KILL") == b"OK"
         assert [worker.reply() for worker in workers] == [None] * len(workers)
         wait_until(lambda: control("RPUSH list kept") == 1, "a write")
@@ -69,7 +69,7 @@ def waiting_client(follower: Follower) -> Any:
     return client
 
 
-def test_a_client_gets_the_element_that_a_busy_script_pushed_before_its_withdrawal() -> None:
+def test_a_client_gets_an_element_pushed_by_a_busy_script_before_its_timeout() -> None:
     follower = Follower()
     client = waiting_client(follower)
     follower.blocked.give_up(client, None)

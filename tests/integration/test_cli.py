@@ -1,4 +1,4 @@
-"""The command line: what it prints, how it ends, and that it says in one line what it cannot do."""
+"""Tests the command line: its output, its exit statuses and its one-line error messages."""
 
 from __future__ import annotations
 
@@ -35,17 +35,17 @@ def _processes_find_respkv(monkeypatch: pytest.MonkeyPatch) -> None:
 def eventually(holds: Callable[[], object], timeout_s: float = 20.0) -> None:
     deadline = time.monotonic() + timeout_s
     while not holds():
-        assert time.monotonic() < deadline, "took too long"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.05)
 
 
-def test_version(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_flag_prints_the_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--version"]) == 0
     assert capsys.readouterr().out.strip() == f"respkv {__version__}"
 
 
 @pytest.mark.parametrize("command", ["server", "cluster", "status", "check", "keyslot"])
-def test_help_teaches_by_example(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_of_each_command_has_an_example(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([command, "--help"]) == 0
     shown = capsys.readouterr().out
     assert f"    respkv {command}" in shown
@@ -53,13 +53,13 @@ def test_help_teaches_by_example(command: str, capsys: pytest.CaptureFixture[str
     assert command in capsys.readouterr().out
 
 
-def test_help_of_server_lists_every_option(capsys: pytest.CaptureFixture[str]) -> None:
+def test_server_help_lists_every_option(capsys: pytest.CaptureFixture[str]) -> None:
     main(["server", "--help"])
     shown = capsys.readouterr().out
     assert all(option.flag + " " in shown for option in options().values())
 
 
-def test_help_of_server_shows_choices_and_defaults_as_they_are_written() -> None:
+def test_server_help_shows_choices_and_defaults_in_valid_syntax() -> None:
     command = [sys.executable, "-m", "respkv", "server", "--help"]
     shown = subprocess.check_output(command, env=os.environ | {"COLUMNS": "300"}, text=True)
     assert "Minimum level that is logged. [choices: debug, info, warning, error] [default: info]" in shown
@@ -100,7 +100,7 @@ def test_help_of_server_shows_choices_and_defaults_as_they_are_written() -> None
         (["check", "."], "not a node's directory"),
     ],
 )
-def test_what_cannot_be_done_is_one_line_and_status_2(
+def test_usage_errors_print_one_line_and_exit_with_status_2(
     argv: list[str], names: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -113,17 +113,17 @@ def test_what_cannot_be_done_is_one_line_and_status_2(
     assert list(tmp_path.rglob("*.toml")) == []
 
 
-def test_python_m_respkv_is_the_command() -> None:
+def test_python_m_respkv_runs_the_cli() -> None:
     done = subprocess.run([sys.executable, "-m", "respkv", "keyslot", "foo"], capture_output=True, text=True)
     assert (done.returncode, done.stdout, done.stderr) == (0, "slot 12182\n", "")
 
 
-def test_keyslot_heeds_hash_tags(capsys: pytest.CaptureFixture[str]) -> None:
+def test_keyslot_honours_hash_tags(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["keyslot", "{foo}.bar"]) == 0
     assert capsys.readouterr().out == "slot 12182\n"
 
 
-def test_nobody_there_is_status_1(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unreachable_server_gives_exit_status_1(capsys: pytest.CaptureFixture[str]) -> None:
     port = free_ports(1)
     assert main(["keyslot", "foo", "--url", f"localhost:{port}"]) == 1
     line = f"respkv: cannot connect to localhost:{port}: Connection refused\n"
@@ -132,7 +132,7 @@ def test_nobody_there_is_status_1(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr() == ("", line)
 
 
-def test_status_fails_when_a_node_answers_but_is_cut_off(
+def test_status_fails_when_a_node_responds_but_is_partitioned(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     leader = NodeStatus("a:1", "n1", shards={0: {"role": "leader"}})
@@ -144,7 +144,7 @@ def test_status_fails_when_a_node_answers_but_is_cut_off(
     assert '"not_ready": "cut off"' in capsys.readouterr().out
 
 
-def test_status_shows_addresses_whole_and_why_a_node_cannot_be_reached(
+def test_status_shows_full_addresses_and_the_state_of_unreachable_nodes(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     here = NodeStatus("[fe80::1]:7001", "n1", info={"connected_clients": "1"}, shards={0: {"role": "leader"}})
@@ -164,20 +164,22 @@ def test_check_refuses_the_directory_of_a_running_node(tmp_path: Path, capsys: p
     argv = [sys.executable, "-c", "print(flush=True); input() # respkv"]
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
         assert node.stdout is not None
-        node.stdout.readline()  # before that, the process may still be turning into it
+        node.stdout.readline()  # until it prints, the child may not have completed exec
         (tmp_path / "respkv.pid").write_text(f"{node.pid}\n")
         assert main(["check", str(tmp_path)]) == 2
         node.communicate()
     assert f"in use by process {node.pid}" in capsys.readouterr().err
 
 
-def test_check_of_a_clusters_directory_points_to_its_nodes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_on_a_cluster_directory_suggests_the_node_directories(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     (tmp_path / "node-1").mkdir()
     assert main(["check", str(tmp_path)]) == 2
     assert f"check {tmp_path / 'node-1'}" in capsys.readouterr().err
 
 
-def test_the_first_run_writes_a_file_for_each_node_that_only_its_owner_may_read(tmp_path: Path) -> None:
+def test_cluster_init_writes_an_owner_only_config_file_per_node(tmp_path: Path) -> None:
     data = tmp_path / "data"
     assert main(["cluster", str(data), "--init-only", "--port", "7101", "--shards", "5"]) == 0
     files = sorted(data.rglob("*"))
@@ -199,7 +201,7 @@ def test_the_first_run_writes_a_file_for_each_node_that_only_its_owner_may_read(
     (["--hosts", "10.0.0.1"], True), (["--hosts", "127.0.0.1,10.0.0.1,10.0.0.2"], True), ([], False),
     (["--hosts", "127.0.0.2"], False),
 ])  # fmt: skip
-def test_who_runs_a_cluster_for_others_is_told_that_it_needs_a_password(
+def test_a_cluster_on_external_addresses_warns_about_a_missing_password(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, flags: list[str], told: bool
 ) -> None:
     assert main(["cluster", str(tmp_path / "data"), "--init-only", *flags]) == 0
@@ -209,7 +211,7 @@ def test_who_runs_a_cluster_for_others_is_told_that_it_needs_a_password(
     assert "set requirepass" not in capsys.readouterr().err
 
 
-def test_what_looks_wrong_is_told_once_for_all_nodes(
+def test_config_warnings_are_printed_once_for_the_whole_cluster(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RESPKV_TIMEUOT", "5")
@@ -218,7 +220,7 @@ def test_what_looks_wrong_is_told_once_for_all_nodes(
     assert capsys.readouterr().err == line
 
 
-def test_a_directory_whose_name_ends_as_a_line_of_windows_is_used_if_it_holds_something(
+def test_a_trailing_carriage_return_in_dir_is_stripped_unless_that_directory_exists(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     argv = ["cluster", f"{tmp_path}/data\r", "--init-only"]
@@ -230,9 +232,9 @@ def test_a_directory_whose_name_ends_as_a_line_of_windows_is_used_if_it_holds_so
     assert "DIR: " in capsys.readouterr().err
 
 
-def test_a_server_logs_what_looks_wrong_in_its_configuration(tmp_path: Path) -> None:
+def test_the_server_logs_config_warnings(tmp_path: Path) -> None:
     environ = os.environ | {"RESPKV_TIMEUOT": "5", "RESPKV_PORT": "tcp://10.0.0.1:6379", "RESPKV_CONFIG": "none"}
-    (tmp_path / "respkv.toml").write_text('aclfile = "none"\n')  # so that it does not start
+    (tmp_path / "respkv.toml").write_text('aclfile = "none"\n')  # makes startup fail
     command = [sys.executable, "-m", "respkv", "server", "--config", str(tmp_path / "respkv.toml")]
     done = subprocess.run([*command, "--log-format", "json"], env=environ, capture_output=True, text=True)
     event, refusal = done.stderr.splitlines()
@@ -246,7 +248,7 @@ def test_a_server_logs_what_looks_wrong_in_its_configuration(tmp_path: Path) -> 
     assert refusal.startswith("respkv: aclfile: ")
 
 
-def test_later_runs_use_what_is_there_and_say_what_they_ignore(
+def test_later_runs_keep_the_existing_config_and_report_ignored_flags(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     argv = ["cluster", str(tmp_path), "--init-only"]
@@ -261,7 +263,7 @@ def test_later_runs_use_what_is_there_and_say_what_they_ignore(
     ]
 
 
-def test_a_nodes_file_that_was_lost_is_written_again(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_missing_node_config_file_is_recreated(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     argv = ["cluster", str(tmp_path), "--init-only"]
     main(argv)
     file = tmp_path / "node-2" / "respkv.toml"
@@ -274,7 +276,7 @@ def test_a_nodes_file_that_was_lost_is_written_again(tmp_path: Path, capsys: pyt
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Callable[..., subprocess.Popen[str]]]:
-    """Starts `respkv cluster` with fake nodes as a process of its own; its output goes to tmp_path/out."""
+    """Starts `respkv cluster` with stub nodes in a subprocess whose output goes to tmp_path/out."""
     started: list[subprocess.Popen[str]] = []
     code = (
         "import sys; from respkv.cli import main, supervisor\n"
@@ -295,7 +297,7 @@ def start(tmp_path: Path) -> Iterator[Callable[..., subprocess.Popen[str]]]:
             process.wait(30)
 
 
-def test_a_cluster_runs_tells_what_happens_and_stops(
+def test_the_supervisor_starts_nodes_reports_changes_and_stops_them(
     tmp_path: Path, start: Callable[..., subprocess.Popen[str]], capsys: pytest.CaptureFixture[str]
 ) -> None:
     port = free_ports(3)
@@ -349,7 +351,9 @@ def test_a_cluster_runs_tells_what_happens_and_stops(
     assert (data / "node-1" / "respkv.log").exists()
 
 
-def test_a_node_that_runs_already_is_left_alone(tmp_path: Path, start: Callable[..., subprocess.Popen[str]]) -> None:
+def test_the_supervisor_leaves_an_already_running_node_alone(
+    tmp_path: Path, start: Callable[..., subprocess.Popen[str]]
+) -> None:
     port = free_ports(2)
     data = tmp_path / "data"
     argv = ("cluster", str(data), "--nodes", "2", "--replicas", "1", "--port", str(port))
@@ -368,7 +372,7 @@ def test_a_node_that_runs_already_is_left_alone(tmp_path: Path, start: Callable[
         by_hand.terminate()
 
 
-def test_who_has_started_no_node_watches_until_the_last_one_has_ended(
+def test_a_supervisor_that_started_no_nodes_exits_after_the_last_node_does(
     tmp_path: Path, start: Callable[..., subprocess.Popen[str]]
 ) -> None:
     argv = ("cluster", str(tmp_path / "data"), "--nodes", "1", "--port", str(free_ports(1)))
@@ -383,7 +387,7 @@ def test_who_has_started_no_node_watches_until_the_last_one_has_ended(
 
 
 @pytest.mark.parametrize("who", ["another cluster", "another cluster with a password", "not a node"])
-def test_what_else_answers_at_a_nodes_address_is_not_taken_for_the_node(
+def test_another_server_at_a_node_address_is_not_mistaken_for_the_node(
     tmp_path: Path, start: Callable[..., subprocess.Popen[str]], who: str
 ) -> None:
     port = free_ports(1)
@@ -411,7 +415,7 @@ def test_what_else_answers_at_a_nodes_address_is_not_taken_for_the_node(
     assert "ready" not in out.replace("already", "")
 
 
-def test_a_node_that_does_not_stop_is_killed_at_the_second_signal(
+def test_a_second_signal_kills_a_node_that_does_not_stop(
     tmp_path: Path, start: Callable[..., subprocess.Popen[str]]
 ) -> None:
     data = tmp_path / "data"
@@ -425,7 +429,7 @@ def test_a_node_that_does_not_stop_is_killed_at_the_second_signal(
     assert "n1 did not stop in time: killed" in (tmp_path / "out").read_text()
 
 
-def test_a_cluster_whose_nodes_all_fail_says_why_and_ends(
+def test_the_supervisor_reports_the_cause_and_exits_when_all_nodes_fail(
     tmp_path: Path, start: Callable[..., subprocess.Popen[str]]
 ) -> None:
     data = tmp_path / "data"
@@ -457,13 +461,15 @@ def test_check_finds_a_flipped_bit_and_names_the_file(tmp_path: Path, capsys: py
     assert f"{tmp_path}: 1 damaged place in 1 shard and" in out
 
 
-def test_check_refuses_data_that_is_open(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_refuses_a_locked_data_directory(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with Bitcask(tmp_path / "shard-0"):
         assert main(["check", str(tmp_path)]) == 2
     assert "in use" in capsys.readouterr().err
 
 
-def test_check_calls_what_a_crash_leaves_behind_no_damage(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_does_not_report_crash_leftovers_as_corruption(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     Journal.open(tmp_path / "journal", [0]).close()
     with Bitcask(tmp_path / "shard-0") as cask:
         cask.put(b"key", b"value")
@@ -475,8 +481,8 @@ def test_check_calls_what_a_crash_leaves_behind_no_damage(tmp_path: Path, capsys
     assert "no damage in 1 shard and the journal" in out
 
 
-def test_check_tells_a_torn_write_from_damage(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Of two frames the last is cut short: torn if nothing says that it was synced."""
+def test_check_distinguishes_a_torn_write_from_corruption(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """A bad frame is a torn write unless a later record proves that it had been synced."""
     Journal.open(tmp_path / "journal", [0]).close()
     shard = tmp_path / "shard-0"
     for synced in (False, True):
@@ -488,7 +494,7 @@ def test_check_tells_a_torn_write_from_damage(tmp_path: Path, capsys: pytest.Cap
                 cask.flush()
                 cask.put(b"third", b"value")
             else:
-                cask.failed = True  # it ends without saying that all is synced
+                cask.failed = True  # closes without marking the data as synced
         file = max(shard.glob("*.data"))
         content = bytearray(file.read_bytes())
         content[end + 60] ^= 1
@@ -501,7 +507,7 @@ def test_check_tells_a_torn_write_from_damage(tmp_path: Path, capsys: pytest.Cap
                 assert (b"first" in cask, b"second" in cask) == (True, False)
 
 
-def test_check_sees_that_a_journal_or_a_shard_is_gone_or_too_old(
+def test_check_detects_a_missing_journal_and_a_missing_or_stale_shard(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     journal = Journal.open(tmp_path / "journal", [0])

@@ -1,4 +1,4 @@
-"""What large collections leave behind when they are gone: it is found whatever has happened, and removed soon."""
+"""Tests garbage collection of the orphaned parts that a deleted or overwritten large collection leaves behind."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def add(shard: OneShard, key: bytes, count: int) -> None:
 
 
 def sweep(shard: OneShard, orphans: Orphans, steps: int = 1 << 30) -> int:
-    """Removes what is found in so many steps; returns how much that was."""
+    """Removes the orphaned parts found within `steps` steps and returns their number."""
     removed = 0
     for _, found in zip(range(steps), filter(None, orphans.find()), strict=False):
         assert len(found) <= PARTS_MAX
@@ -45,14 +45,14 @@ def sweep(shard: OneShard, orphans: Orphans, steps: int = 1 << 30) -> int:
 @pytest.mark.parametrize(
     "command", ["DEL a", "SET a 1", "RENAME small a", "SUNIONSTORE a small", "PEXPIREAT a 1", "FLUSHDB"]
 )
-def test_what_is_left_of_a_collection_is_found_and_that_of_others_stays(shard: OneShard, command: str) -> None:
+def test_gc_removes_orphaned_parts_and_keeps_live_ones(shard: OneShard, command: str) -> None:
     shard("SADD small 1 2 3")
     add(shard, b"b", 5000)
     kept = parts(shard)
     add(shard, b"a", 5000)
     orphans = Orphans(shard.engine, shard.db.pages.new_names)
     assert sweep(shard, orphans) == 0
-    if command == "FLUSHDB":  # of one database among others
+    if command == "FLUSHDB":  # flush one database of several
         with shard.batch():
             shard.db.database(1).set_string(b"k", b"v")
         kept = 0
@@ -66,7 +66,7 @@ def test_what_is_left_of_a_collection_is_found_and_that_of_others_stays(shard: O
         assert len(value) == len(list(value.fields())) == 5000
 
 
-def test_a_collection_that_was_renamed_or_written_meanwhile_keeps_its_parts(shard: OneShard) -> None:
+def test_a_collection_renamed_or_modified_during_gc_keeps_its_parts(shard: OneShard) -> None:
     add(shard, b"a", 5000)
     orphans, before = Orphans(shard.engine, shard.db.pages.new_names), parts(shard)
     steps = orphans.find()
@@ -81,8 +81,8 @@ def test_a_collection_that_was_renamed_or_written_meanwhile_keeps_its_parts(shar
     assert shard("SCARD b") == 9000
 
 
-def test_collections_that_became_large_since_are_known(shard: OneShard) -> None:
-    """Without going over all parts for it."""
+def test_gc_tracks_collections_that_became_large_after_its_first_scan(shard: OneShard) -> None:
+    """The collector learns of them without rescanning all parts."""
     orphans = Orphans(shard.engine, shard.db.pages.new_names)
     add(shard, b"a", 5000)
     assert sweep(shard, orphans) == 0
@@ -96,7 +96,7 @@ def test_collections_that_became_large_since_are_known(shard: OneShard) -> None:
     assert sweep(shard, orphans) == parts(shard) == 0
 
 
-def test_a_removal_that_was_broken_off_is_finished(shard: OneShard) -> None:
+def test_an_interrupted_gc_is_completed_by_the_next_one(shard: OneShard) -> None:
     add(shard, b"a", 200_000)
     everything = parts(shard)
     assert everything > 2 * PARTS_MAX
@@ -107,7 +107,7 @@ def test_a_removal_that_was_broken_off_is_finished(shard: OneShard) -> None:
 
 
 def keys_bytes(wire: Wire) -> int:
-    """What keys take in memory, parts included."""
+    """Returns the memory used by keys, including the parts of collections."""
     return int(parse_info(bytes(wire("INFO memory")).decode())["used_memory_keys"])  # type: ignore[call-overload]
 
 
@@ -116,7 +116,7 @@ def add_by_wire(wire: Wire, key: bytes, count: int) -> None:
         assert wire([b"SADD", key, *[b"%d" % number for number in range(start, start + 10_000)]]) == 10_000
 
 
-def test_a_node_removes_them_within_seconds_and_after_a_restart(tmp_path: Path) -> None:
+def test_a_node_collects_orphans_in_the_background_and_after_a_restart(tmp_path: Path) -> None:
     with respkv(tmp_path) as port, Wire(port) as wire:
         for key in (b"a", b"b"):
             add_by_wire(wire, key, 200_000)
@@ -131,8 +131,8 @@ def test_a_node_removes_them_within_seconds_and_after_a_restart(tmp_path: Path) 
         eventually(lambda: keys_bytes(wire) < 0.05 * full)
 
 
-def test_eviction_waits_for_the_memory_of_what_it_has_chosen(tmp_path: Path) -> None:
-    """Otherwise more and more would go."""
+def test_eviction_waits_for_gc_to_free_the_memory_of_evicted_keys(tmp_path: Path) -> None:
+    """Otherwise eviction would remove more keys than necessary."""
     with respkv(tmp_path) as port, Wire(port) as wire:
         for key in (b"a", b"b", b"c", b"d"):
             add_by_wire(wire, key, 100_000)

@@ -1,4 +1,4 @@
-"""The memory that collections in use take: what is counted, who gets how much of it, and what goes first."""
+"""Tests the collection cache: memory accounting, the budget of each shard, and eviction order."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def fill(shard: OneShard, count: int, fields: int = 10) -> None:
 
 
 @pytest.mark.parametrize(("count", "fields"), [(300, 10), (1, 5000)])
-def test_collections_in_use_count_until_they_are_gone(shard: OneShard, count: int, fields: int) -> None:
+def test_cached_collections_count_as_used_memory_until_deleted(shard: OneShard, count: int, fields: int) -> None:
     pages = shard.db.pages
     fill(shard, count, fields)
     full = pages.used_bytes
@@ -55,7 +55,7 @@ def test_collections_in_use_count_until_they_are_gone(shard: OneShard, count: in
     assert pages.used_bytes == 0
 
 
-def test_what_was_used_lately_stays_when_memory_is_short(shard: OneShard) -> None:
+def test_recently_used_collections_stay_cached_under_memory_pressure(shard: OneShard) -> None:
     fill(shard, 300)
     pages, each = shard.db.pages, shard.db.pages.used_bytes // 300
     pages.limit(100 * each)
@@ -71,8 +71,8 @@ def test_what_was_used_lately_stays_when_memory_is_short(shard: OneShard) -> Non
     assert pages.used_bytes == 0
 
 
-def test_of_a_large_collection_stays_what_is_used(shard: OneShard, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Though it takes more memory than there is."""
+def test_hot_pages_of_a_large_collection_stay_cached(shard: OneShard, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This holds even when the whole collection exceeds the cache limit."""
     fill(shard, 1, fields=20_000)
     pages = shard.db.pages
     pages.limit(pages.used_bytes * 2 // 3)
@@ -85,12 +85,12 @@ def test_of_a_large_collection_stays_what_is_used(shard: OneShard, monkeypatch: 
     for number in range(30):
         for field in fields[::10]:
             assert shard([b"HGET", b"h0", field]) == b"value"
-        assert shard([b"HGET", b"h0", b"%d" % number]) == b"value"  # any other
+        assert shard([b"HGET", b"h0", b"%d" % number]) == b"value"  # a random page
     assert len(read) <= 30
 
 
-def test_of_a_large_list_few_parts_are_unpacked(shard: OneShard) -> None:
-    """Whatever is read and changed."""
+def test_a_large_list_stays_correct_while_its_parts_are_packed_and_unpacked(shard: OneShard) -> None:
+    """Runs a random mix of reads and updates and compares the list with a model."""
     pages, rng, items = shard.db.pages, random.Random(3), [b"item:%d" % number for number in range(60_000)]
     for start in range(0, len(items), 1000):
         shard([b"RPUSH", b"l", *items[start : start + 1000]])
@@ -108,7 +108,7 @@ def test_of_a_large_list_few_parts_are_unpacked(shard: OneShard) -> None:
                 del items[at]
             case _:
                 assert shard(b"LRANGE l %d %d" % (at, at + 700)) == items[at : at + 701]
-    with shard.batch():  # parts change, and become short and few, that were packed meanwhile
+    with shard.batch():  # shrinks and merges parts that have been packed
         value = shard.db.changing(ListValue, b"l")
         value.remove([at for at in range(len(items) - 1, -1, -1) if at % 100 > 4])
         items = [item for at, item in enumerate(items) if at % 100 <= 4]
@@ -119,7 +119,7 @@ def test_of_a_large_list_few_parts_are_unpacked(shard: OneShard) -> None:
     assert sum(map(len, parts)) == len(items)
 
 
-def test_parts_of_a_list_are_packed(shard: OneShard) -> None:
+def test_most_parts_of_a_large_list_are_kept_packed(shard: OneShard) -> None:
     for start in range(0, 60_000, 1000):
         shard([b"RPUSH", b"l", *[b"item:%010d" % number for number in range(start, start + 1000)]])
     shard(b"LRANGE l 0 -1")
@@ -131,8 +131,8 @@ def test_parts_of_a_list_are_packed(shard: OneShard) -> None:
     assert shard.db.pages.used_bytes < 22 * len(root)
 
 
-def test_what_is_written_of_a_large_collection_counts(shard: OneShard) -> None:
-    """What is more than 1 MiB goes into the log in pieces."""
+def test_the_size_of_a_write_includes_all_parts_of_a_large_collection(shard: OneShard) -> None:
+    """The size matters because a write of more than 1 MiB is logged in chunks."""
     for start in range(0, 60_000, 1000):
         shard([b"RPUSH", b"l", *[b"item:%010d" % number for number in range(start, start + 1000)]])
     shard.db.begin()
@@ -143,7 +143,7 @@ def test_what_is_written_of_a_large_collection_counts(shard: OneShard) -> None:
     shard.db.forget_run()
 
 
-def test_memory_comes_back_in_slices(shard: OneShard) -> None:
+def test_memory_is_freed_incrementally(shard: OneShard) -> None:
     fill(shard, 1, fields=30_000)
     pages, full = shard.db.pages, shard.db.pages.used_bytes
     shard("DEL h0")
@@ -155,8 +155,8 @@ def test_memory_comes_back_in_slices(shard: OneShard) -> None:
 
 
 @pytest.mark.parametrize("value_bytes", [10, 300, 1000, 6000])
-def test_what_is_added_is_not_written_over_and_over(shard: OneShard, value_bytes: int) -> None:
-    """Whatever the size of the values: pages of a few long ones are full."""
+def test_write_amplification_of_a_growing_hash_is_bounded(shard: OneShard, value_bytes: int) -> None:
+    """The bound holds for any value size, including values so large that a few fill a page."""
     before, count = shard.engine.written_bytes, 2_000_000 // (value_bytes + 40)
     for start in range(0, count, 50):
         words = [(b"field:%d" % number, b"v" * value_bytes) for number in range(start, start + 50)]
@@ -164,7 +164,7 @@ def test_what_is_added_is_not_written_over_and_over(shard: OneShard, value_bytes
     assert shard.engine.written_bytes - before < 5 * count * (value_bytes + 40)
 
 
-def test_what_is_counted_is_what_is_held_whatever_happens(shard: OneShard) -> None:
+def test_memory_accounting_stays_exact_under_random_operations(shard: OneShard) -> None:
     pages, rng = shard.db.pages, random.Random(5)
     fill(shard, 6, fields=3000)
     full = pages.used_bytes
@@ -188,11 +188,11 @@ def test_what_is_counted_is_what_is_held_whatever_happens(shard: OneShard) -> No
         assert pages.used_bytes == sum(page.counted_bytes for page in held), step
 
 
-def test_the_garbage_collector_has_nothing_to_do_with_pages(shard: OneShard) -> None:
-    """It would stop the node for as long as it looks at a million of them."""
+def test_cached_pages_are_not_tracked_by_the_python_garbage_collector(shard: OneShard) -> None:
+    """Traversing a million tracked pages would stall the node."""
 
     def known() -> int:
-        all_dicts = {dict} if sys.version_info >= (3, 14) else set()  # it knows them whatever they hold
+        all_dicts = {dict} if sys.version_info >= (3, 14) else set()  # Python 3.14 tracks every dict
         return sum(type(each) not in all_dicts for each in gc.get_objects())
 
     before = known()
@@ -205,7 +205,7 @@ def test_the_garbage_collector_has_nothing_to_do_with_pages(shard: OneShard) -> 
     assert known() < before + 1000
 
 
-def test_nobody_reads_what_is_not_applied_however_little_memory_there_is(shard: OneShard) -> None:
+def test_unapplied_writes_stay_invisible_even_with_no_cache_memory(shard: OneShard) -> None:
     db = shard.db
     fill(shard, 3)
     db.pages.limit(0)
@@ -235,7 +235,7 @@ class OneOfSeveral(Pages):
         (-5, [0, 0], [1, 1]),
     ],
 )  # fmt: skip
-def test_a_shard_may_take_what_others_leave(room: int, used: list[int], limits: list[int]) -> None:
+def test_a_shard_may_use_the_cache_memory_that_others_leave_free(room: int, used: list[int], limits: list[int]) -> None:
     mib = COLLECTIONS_BYTES_MIN
     shards = [OneOfSeveral(each * mib) for each in used]
     share_out(room * mib, shards)
@@ -246,8 +246,8 @@ def used(wire: Wire, what: str) -> int:
     return int(parse_info(bytes(wire("INFO memory")).decode())[f"used_memory_{what}"])  # type: ignore[call-overload]
 
 
-def test_collections_in_memory_give_way_to_keys(tmp_path: Path) -> None:
-    """Without a key being evicted or a write refused."""
+def test_the_collection_cache_shrinks_to_make_room_for_keys(tmp_path: Path) -> None:
+    """The cache shrinks before any key is evicted or any write is rejected."""
     with respkv(tmp_path) as port, Wire(port) as wire:
         for number in range(200):
             wire([b"HSET", b"h%d" % number, *[b"%d" % word for word in range(1000)]])

@@ -1,4 +1,4 @@
-"""How many commands clients ask of each shard: counted whichever way they run, for `respkv.shard.replica.placement`."""
+"""Tests that every command route updates the per-shard command counts that leader placement uses."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ GETS = [f"GET {key}" for key in KEYS]
 
 
 async def ask(client: Client, commands: list[str]) -> None:
-    """Sends them at once, and takes all their replies."""
+    """Sends the commands as one pipeline and reads all replies."""
     reader, writer = client
     writer.write(b"".join(hiredis.pack_command(tuple(command.encode().split())) for command in commands))
     parser, left = hiredis.Reader(), len(commands)
@@ -39,17 +39,17 @@ async def _lead(node: Node) -> None:
 
 
 class Asking:
-    """A node that runs here, with three shards, and clients of it."""
+    """Runs a client against an in-process node with three shards."""
 
     def __init__(self, directory: Path) -> None:
         self._port = free_ports(1)
         self._settings = {
             "dir": str(directory), "port": str(self._port), "cluster-shards": "3",
-            "cluster-follow-clients": "no",  # so that nobody takes the counts away
+            "cluster-follow-clients": "no",  # keeps leader placement from resetting the counts
         }  # fmt: skip
 
     def __call__(self, act: Callable[[Client], Coroutine[Any, Any, None]], *, cluster_view: bool = False) -> list[int]:
-        """What each shard was asked while a client has done `act`."""
+        """Runs `act` with a client and returns the command count of each shard."""
         return uvloop.run(self._run(act, cluster_view))
 
     async def _run(self, act: Callable[[Client], Coroutine[Any, Any, None]], cluster_view: bool) -> list[int]:
@@ -85,7 +85,7 @@ WAYS: list[Any] = [
 
 @pytest.mark.parametrize("cluster_view", [False, True])
 @pytest.mark.parametrize(("bursts", "count"), WAYS)
-def test_each_way_of_running_commands_counts_them(
+def test_commands_are_counted_on_every_route(
     asking: Asking, bursts: list[list[str]], count: int, cluster_view: bool
 ) -> None:
     async def act(client: Client) -> None:
@@ -94,10 +94,10 @@ def test_each_way_of_running_commands_counts_them(
 
     asked = asking(act, cluster_view=cluster_view)
     assert sum(asked) == count
-    assert count < 64 or all(asked), "each for its shard"
+    assert count < 64 or all(asked), "every shard must count its own commands"
 
 
-def test_a_command_over_several_shards_counts_once_for_each(asking: Asking) -> None:
+def test_a_multi_shard_command_counts_once_per_shard(asking: Asking) -> None:
     async def act(client: Client) -> None:
         await ask(client, ["MGET " + " ".join(KEYS), "MSET " + " 1 ".join(KEYS) + " 1"])
 

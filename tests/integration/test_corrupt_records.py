@@ -1,4 +1,4 @@
-"""Commands that need a damaged record: another replica runs them, or they alone fail if there is none."""
+"""Tests commands that need a corrupt record: another replica executes them, or, without one, only they fail."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LONG = b"x" * 9000
 
 
 class Asked(Waiter):
-    """Knows which command got which reply."""
+    """A caller that records each reply under its command's position."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -27,7 +27,7 @@ class Asked(Waiter):
 
 
 async def run(node: NodeCore, *commands: list[bytes]) -> dict[int, object]:
-    """The replies to commands of one client of `node`, by position."""
+    """Runs the commands as one client of `node` and returns their replies by position."""
     part = Asked()
     for token, args in enumerate(commands):
         node.proposers[0].write(part, token, args)
@@ -39,19 +39,17 @@ async def run(node: NodeCore, *commands: list[bytes]) -> dict[int, object]:
     "needs",
     [
         [b"GETDEL", b"bad"],
-        [b"SETRANGE", b"bad", b"10", b"y"],  # changed in part
-        [b"SETRANGE", b"bad", b"10", b"y" * 6000],  # so much of it that the whole is written
-        [b"PEXPIREAT", b"bad", b"9000000000000000000"],  # this late only a whole string can expire
+        [b"SETRANGE", b"bad", b"10", b"y"],  # a small change, written as a delta
+        [b"SETRANGE", b"bad", b"10", b"y" * 6000],  # a change so large that the whole value is rewritten
+        [b"PEXPIREAT", b"bad", b"9000000000000000000"],  # a deadline this late requires rewriting the value
     ],
     ids=lambda args: f"{args[0].decode()} {len(args[-1])}",
 )
-def test_of_commands_that_run_together_only_those_fail_that_need_what_is_damaged(
-    tmp_path: Path, needs: list[bytes]
-) -> None:
+def test_only_the_commands_of_a_batch_that_need_a_corrupt_record_fail(tmp_path: Path, needs: list[bytes]) -> None:
     async def scenario() -> None:
         async with serving(alone(tmp_path, **{"read-cache-bytes": "0"})) as (node,):
             await run(node, [b"APPEND", b"bad", LONG], [b"INCR", b"good"])
-            await run(node, [b"SETRANGE", b"bad", b"0", b"x"])  # now it is known how long it is
+            await run(node, [b"SETRANGE", b"bad", b"0", b"x"])  # caches the length of the value
             damage(node.replicas[0].engine, LONG)
             answers = await run(node, [b"INCR", b"good"], needs, [b"INCR", b"good"])
             assert (answers[0], answers[2]) == (2, 3)
@@ -65,7 +63,7 @@ def test_of_commands_that_run_together_only_those_fail_that_need_what_is_damaged
 
 
 @pytest.mark.parametrize("data", [b"y" * 6000, b"y"], ids=len)
-def test_what_is_damaged_on_the_leader_is_written_by_the_next(tmp_path: Path, data: bytes) -> None:
+def test_a_write_to_a_record_corrupt_on_the_leader_is_executed_by_the_next_leader(tmp_path: Path, data: bytes) -> None:
     async def scenario() -> None:
         async with serving(*cluster(tmp_path)) as nodes:
             (leader,) = [node for node in nodes if node.proposers[0].leads]

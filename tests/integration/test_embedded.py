@@ -1,4 +1,4 @@
-"""`respkv.Server` and the fixtures of pytest, as programs use them."""
+"""Tests `respkv.Server` and the pytest fixtures through their public interface."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.cluster import ROOT, wait_until
 pytest_plugins = ["pytester"]
 
 
-def test_a_server_is_there_while_it_is_used() -> None:
+def test_the_server_runs_only_inside_its_with_block() -> None:
     with respkv.Server() as server:
         client = server.client(decode_responses=True)
         client.set("greeting", "hello")
@@ -33,7 +33,7 @@ def test_a_server_is_there_while_it_is_used() -> None:
         client.ping()
 
 
-def test_data_stay_in_a_directory_that_was_given(tmp_path: Path) -> None:
+def test_data_persists_in_an_explicit_directory(tmp_path: Path) -> None:
     with respkv.Server(tmp_path / "data", maxmemory="100mb") as server:
         server.client().set("kept", "1")
         assert server.client().config_get("maxmemory") == {"maxmemory": str(100 << 20)}
@@ -44,7 +44,7 @@ def test_data_stay_in_a_directory_that_was_given(tmp_path: Path) -> None:
         server.stop()
 
 
-def test_it_can_be_reached_through_a_unix_socket_and_by_asyncio(tmp_path: Path) -> None:
+def test_the_server_supports_unix_sockets_and_asyncio_clients(tmp_path: Path) -> None:
     async def ask(server: respkv.Server) -> bytes:
         async with server.async_client() as client:
             await client.set("a", "1")
@@ -65,7 +65,7 @@ def test_it_can_be_reached_through_a_unix_socket_and_by_asyncio(tmp_path: Path) 
         {"unixsocket": "~/respkv.sock"},
     ],
 )
-def test_its_url_is_all_that_a_client_needs(
+def test_the_server_url_is_sufficient_to_connect(
     options: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -73,7 +73,7 @@ def test_its_url_is_all_that_a_client_needs(
         assert client.ping()
 
 
-def test_starting_it_twice_is_starting_it_once() -> None:
+def test_start_is_idempotent() -> None:
     with respkv.Server() as server, server.client() as client:
         client.set("a", "1")
         server.start()
@@ -93,14 +93,14 @@ def test_secrets_appear_in_neither_the_process_list_nor_the_repr(monkeypatch: py
         assert client.auth("hunter2", "al")
 
 
-def test_it_starts_after_acl_has_changed_the_password(tmp_path: Path) -> None:
+def test_the_server_restarts_after_acl_changed_the_password(tmp_path: Path) -> None:
     with respkv.Server(tmp_path, requirepass="old") as server, server.client() as client:
         client.execute_command("ACL SETUSER default resetpass >new")
     with server, server.client(password="new") as client:
         assert client.ping()
 
 
-def test_neither_starting_nor_stopping_waits_forever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_start_and_stop_time_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(embedded, "START_TIMEOUT_S", 0.0)
     monkeypatch.setattr(embedded, "STOP_TIMEOUT_S", 0.0)
     os.mkfifo(tmp_path / "log")  # opening it blocks
@@ -116,7 +116,7 @@ def test_the_node_outlives_the_last_reference_to_its_server(tmp_path: Path) -> N
         os.kill(client.info()["process_id"], signal.SIGKILL)
 
 
-def test_a_fork_of_the_program_does_not_end_it() -> None:
+def test_stop_in_a_forked_child_leaves_the_server_running() -> None:
     with respkv.Server() as server, server.client() as client:
         child = os.fork()
         if not child:
@@ -127,7 +127,7 @@ def test_a_fork_of_the_program_does_not_end_it() -> None:
         assert client.ping()
 
 
-def test_what_cannot_start_says_why(tmp_path: Path) -> None:
+def test_startup_errors_state_the_cause(tmp_path: Path) -> None:
     with pytest.raises(respkv.ServerError, match="--no-such-option"):
         respkv.Server(no_such_option=True)
     with respkv.Server(tmp_path) as server, pytest.raises(respkv.ServerError, match="in use"):
@@ -137,7 +137,9 @@ def test_what_cannot_start_says_why(tmp_path: Path) -> None:
         respkv.Server(tmp_path / "file")
 
 
-def test_no_directory_that_was_named_goes_with_the_program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_explicit_directory_survives_the_exit_of_the_program(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     program = (
         "import os, respkv; server = respkv.Server(dir='~/data'); print(server.directory, flush=True); os._exit(0)"
     )
@@ -150,7 +152,7 @@ def test_no_directory_that_was_named_goes_with_the_program(tmp_path: Path, monke
         assert "node_stopped" in (directory / "respkv.log").read_text()
 
 
-def test_nothing_stays_of_a_program_that_ends_while_its_server_starts(tmp_path: Path) -> None:
+def test_temporary_data_is_removed_if_the_program_exits_during_startup(tmp_path: Path) -> None:
     program = (
         "import os; from respkv import embedded as e; e._wait_until_listening = lambda *_: os._exit(0); e.Server()"
     )
@@ -158,8 +160,8 @@ def test_nothing_stays_of_a_program_that_ends_while_its_server_starts(tmp_path: 
     wait_until(lambda: not list(tmp_path.iterdir()), "the end of the data", 30)
 
 
-def test_it_ends_with_a_program_that_is_killed() -> None:
-    """Even if that has forked a child, which lives on."""
+def test_the_server_exits_when_the_program_is_killed() -> None:
+    """This holds even if a forked child of the program is still running."""
     program = (
         "import os, respkv, time; server = respkv.Server(); child = os.fork() or time.sleep(1000); "
         "print(child, server.directory, flush=True); input()"
@@ -188,7 +190,7 @@ def test_it_ends_with_a_program_that_is_killed() -> None:
 
 
 def test_fixtures_give_each_test_an_empty_server(pytester: pytest.Pytester) -> None:
-    """With the options of the manual's example."""
+    """Uses the options from the example in docs/embedded.md."""
     manual = (ROOT / "docs" / "embedded.md").read_text()
     pytester.makeconftest("import pytest\n" + manual.rpartition("```python\n")[2].partition("```")[0])
     pytester.makepyfile(
@@ -204,7 +206,7 @@ def test_fixtures_give_each_test_an_empty_server(pytester: pytest.Pytester) -> N
     pytester.runpytest_subprocess("-n", "2").assert_outcomes(passed=4)
 
 
-def test_what_a_test_leaves_behind_does_not_disturb_the_next(pytester: pytest.Pytester) -> None:
+def test_blocked_clients_and_scripts_left_by_a_test_do_not_affect_the_next(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         """
         import threading

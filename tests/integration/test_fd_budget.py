@@ -1,4 +1,4 @@
-"""How many files a node may open, and what that means for its clients."""
+"""Tests how a node divides its file descriptor limit between data files and clients."""
 
 from __future__ import annotations
 
@@ -32,19 +32,19 @@ print(allowed(), *resource.getrlimit(resource.RLIMIT_NOFILE))
 REFUSED = b"-ERR max number of clients reached\r\n"
 
 
-def test_as_many_files_are_allowed_as_can_be() -> None:
+def test_the_soft_descriptor_limit_is_raised_to_the_hard_limit() -> None:
     done = subprocess.run([sys.executable, "-c", LIMITS, "100", "300"], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["300"] * 3
 
 
 @pytest.fixture
 def config(monkeypatch: pytest.MonkeyPatch) -> Config:
-    """Of a node alone that may open 1000 files."""
+    """Returns the configuration of a single node with a limit of 1000 descriptors."""
     monkeypatch.setattr(fd_budget, "allowed", lambda: 1000)
     return load(environ={}, flags={})
 
 
-def test_clients_get_what_files_leave_but_never_more_than_was_asked_for(config: Config) -> None:
+def test_maxclients_follows_free_descriptors_up_to_the_configured_value(config: Config) -> None:
     live = Live(config)
     live.guard(lambda _config: pytest.fail("nobody has asked for anything") if not asked else None)
     asked = False
@@ -55,7 +55,7 @@ def test_clients_get_what_files_leave_but_never_more_than_was_asked_for(config: 
     for replica.engine.file_count, wanted in ((100, most - 100), (5000, CLIENTS_MIN), (50, most - 50)):
         places.look()
         assert live.config.maxclients == wanted
-    assert not live.changed  # CONFIG REWRITE would keep it
+    assert not live.changed  # otherwise CONFIG REWRITE would persist the adjusted value
     asked = True
     with pytest.raises(ConfigError, match=f"number of clients, try with {most - 50}$"):
         live.set({"maxclients": str(most)})
@@ -67,14 +67,14 @@ def test_clients_get_what_files_leave_but_never_more_than_was_asked_for(config: 
     assert live.changed == {"maxclients"}
 
 
-def test_other_nodes_and_snapshots_for_them_need_some_too(config: Config) -> None:
+def test_descriptors_are_reserved_for_peers_and_snapshots(config: Config) -> None:
     cluster = {"cluster-nodes": "n1=127.0.0.1:7001,n2=127.0.0.1:7002", "cluster-secret": "s", "node": "n1"}
     several = load(environ={}, flags=cluster)
     assert fd_budget.clients_max(several, 0) < fd_budget.clients_max(config, 0) - 100
     assert fd_budget.clients_max(several, 50) < fd_budget.clients_max(several, 0) - 100
 
 
-def test_a_start_is_refused_where_not_even_a_few_clients_have_room(
+def test_startup_fails_if_the_descriptor_limit_leaves_no_room_for_clients(
     config: Config, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     config = load(environ={}, flags={"dir": str(tmp_path)})
@@ -88,13 +88,13 @@ def test_a_start_is_refused_where_not_even_a_few_clients_have_room(
     assert fd_budget.has_room(config, 0)
     (tmp_path / "shard-0").mkdir()
     (tmp_path / "shard-0" / "000001.0.data").touch()
-    fd_budget.check(config)  # it could run until now, and is to be read again
+    fd_budget.check(config)  # a node that ran with this limit must be able to restart
     assert not fd_budget.has_room(config, 1)
 
 
 @contextmanager
 def no_descriptor_left() -> Iterator[None]:
-    """Whoever wants one must wait for one that is closed."""
+    """Exhausts the process's descriptors, so that a file can be opened only after another is closed."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     highest = max(int(entry.name) for entry in Path("/proc/self/fd").iterdir())
     resource.setrlimit(resource.RLIMIT_NOFILE, (highest + 1, hard))
@@ -110,7 +110,7 @@ def no_descriptor_left() -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def test_files_can_be_opened_when_clients_have_taken_all_descriptors(tmp_path: Path) -> None:
+def test_spare_descriptors_let_files_be_opened_at_the_limit(tmp_path: Path) -> None:
     disk, used = SparingDisk(), []
     disk.on_use = lambda: used.append(1)
     opened = []
@@ -118,7 +118,7 @@ def test_files_can_be_opened_when_clients_have_taken_all_descriptors(tmp_path: P
         for number in range(SPARES - 1):
             opened.append(disk.create(tmp_path / str(number)))
         disk.sync_dir(tmp_path)
-        opened.append(disk.open(tmp_path / "0"))  # that which the directory has given back
+        opened.append(disk.open(tmp_path / "0"))  # reuses the descriptor that sync_dir released
         assert len(used) == SPARES
         with pytest.raises(OSError, match="Too many open files"):
             disk.create(tmp_path / "one more")
@@ -133,7 +133,7 @@ def test_files_can_be_opened_when_clients_have_taken_all_descriptors(tmp_path: P
 
 @contextmanager
 def node(directory: Path, files_max: int, *options: str) -> Iterator[int]:
-    """The port of a node that may open so many files."""
+    """Runs a node limited to `files_max` descriptors and yields its port."""
     port = free_ports(1)
     limited = ["sh", "-c", f'ulimit -n {files_max}; exec "$0" "$@"']
     server = [sys.executable, "-m", "respkv", "server", "--dir", str(directory / "data"), "--port", str(port)]
@@ -141,7 +141,7 @@ def node(directory: Path, files_max: int, *options: str) -> Iterator[int]:
         yield port
 
 
-def test_clients_of_all_doors_count_together_and_who_is_too_many_is_told(tmp_path: Path) -> None:
+def test_maxclients_covers_all_listeners_and_excess_clients_get_an_error(tmp_path: Path) -> None:
     path = str(tmp_path / "socket")
     with node(tmp_path, 200, "--unixsocket", path) as port, Wire(port) as wire, ExitStack() as stack:
         most = int(wire("CONFIG GET maxclients")[1])  # type: ignore[index]
@@ -164,7 +164,7 @@ def test_clients_of_all_doors_count_together_and_who_is_too_many_is_told(tmp_pat
         assert wire("SET key value") == b"OK"
 
 
-def test_files_that_come_to_need_more_get_it_from_idle_clients_and_writes_end_before_the_node(tmp_path: Path) -> None:
+def test_data_files_displace_idle_clients_and_then_writes_are_rejected_without_a_crash(tmp_path: Path) -> None:
     small = ("--segment-bytes", "64kb", "--journal-segment-bytes", "64kb", "--journal-keep-bytes", "1mb")
     with node(tmp_path, 250, *small) as port, ExitStack() as stack, Wire(port) as wire:
         most = int(wire("CONFIG GET maxclients")[1])  # type: ignore[index]

@@ -1,4 +1,4 @@
-"""conf/Dockerfile: clients from outside the container are served, and its health check says whether they are."""
+"""Tests the container image's configuration (conf/Dockerfile) and its health check, without building the image."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ DOCKERFILE = (ROOT / "conf" / "Dockerfile").read_text()
 
 
 def image_config(**variables: str) -> Config:
-    """What a node of the image runs with, and `-e` with further variables."""
+    """Returns the configuration that a node in the image loads, given `variables` as `docker run -e` options."""
     environ = dict(pair.split("=", 1) for pair in shlex.split(re.findall(r"^ENV (.*)$", DOCKERFILE, re.M)[0]))
     copied = dict(line.split()[:0:-1] for line in re.findall(r"^COPY conf/.*$", DOCKERFILE, re.M))
     return load(ROOT / copied[environ[CONFIG_VARIABLE]], environ | variables)
 
 
-def test_the_image_serves_clients_from_outside_and_warns_that_nobody_is_kept_out() -> None:
+def test_the_image_accepts_remote_clients_and_warns_if_there_is_no_password() -> None:
     config = image_config()
     assert not config.protected_mode
     assert config.bind_addresses == ("0.0.0.0", "-::")
@@ -38,7 +38,7 @@ def test_the_image_serves_clients_from_outside_and_warns_that_nobody_is_kept_out
     assert warning(image_config(RESPKV_REQUIREPASS="secret")) is None
 
 
-def test_a_node_says_at_its_start_whom_it_turns_away() -> None:
+def test_a_node_warns_when_protected_mode_will_reject_remote_clients() -> None:
     assert warning(load(environ={})) is None
     assert warning(load(environ={}, flags={"bind": "127.0.0.1 -::1"})) is None
     assert "only clients of this machine" in str(warning(load(environ={}, flags={"bind": "127.0.0.1 10.0.0.1"})))
@@ -52,7 +52,7 @@ def warning(config: Config) -> str | None:
 
 @contextmanager
 def answering(reply: bytes) -> Iterator[int]:
-    """The port of a server that has one answer to everything."""
+    """Runs a stub server that sends `reply` to every request, and yields its port."""
 
     class Handler(socketserver.BaseRequestHandler):
         def handle(self) -> None:
@@ -75,19 +75,17 @@ def answering(reply: bytes) -> Iterator[int]:
         ("", "the server closed"),
     ],
 )
-def test_who_serves_clients_is_healthy(reply: str, problem: str | None) -> None:
+def test_the_health_check_passes_only_if_the_node_serves_clients(reply: str, problem: str | None) -> None:
     with answering(reply.encode() + b"\r\n" if reply else b"") as port:
         found = health.problem(Config(port=port), "127.0.0.1")
     assert found == problem if problem is None else str(found).startswith(problem)
 
 
-def test_a_node_that_is_not_there_is_not_healthy() -> None:
+def test_an_unreachable_node_is_unhealthy() -> None:
     assert "cannot connect" in str(health.problem(Config(port=free_ports(1)), "127.0.0.1"))
 
 
-def test_the_health_check_looks_where_the_node_was_told_to_listen(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_health_check_uses_the_configured_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     node = ["/sbin/docker-init", "--", "/opt/respkv/bin/python", "/opt/respkv/bin/respkv", "server"]
     file = tmp_path / "own.toml"
     file.write_text("port = 7002")

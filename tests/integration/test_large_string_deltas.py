@@ -1,4 +1,4 @@
-"""Who changes a bit of a long string has a few bytes written and sent, on every node and however often it restarts."""
+"""Tests that a small change to a large string is written and replicated as a small delta, also after a restart."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KEY = b"bitmap"
 
 
 class Written:
-    """What nodes of this process write to files, by the directory that these are in, and send to each other."""
+    """Measures the bytes that in-process nodes write, by directory, and the bytes that they send to each other."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._bytes: Counter[str] = Counter()
@@ -35,10 +35,10 @@ class Written:
             write(disk, fd, data, offset)
 
         monkeypatch.setattr(Disk, "write", counted)
-        monkeypatch.setattr(Disk, "clear", lambda *_: None)  # zeros in journal segments to come
+        monkeypatch.setattr(Disk, "clear", lambda *_: None)  # do not count the zeroing of new journal segments
 
     async def by_setting_bits(self, nodes: list[NodeCore], bits: dict[int, int], at_once: int) -> None:
-        """Has a node set them, so many in one go, and looks at what that takes."""
+        """Sets the bits in batches of `at_once` and asserts that each costs few bytes on disk and on the network."""
         await until(lambda: len({node.replicas[0].machine.applied for node in nodes}) == 1, 20)
         self._bytes.clear()
         self._longest = 0
@@ -56,7 +56,7 @@ class Written:
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_thousand_changed_bits_never_cost_the_whole_string(
+def test_setbit_on_a_large_string_never_rewrites_the_whole_value(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
     written, places = Written(monkeypatch), random.Random(count).sample(range(8 * VALUE_BYTES), 1000)

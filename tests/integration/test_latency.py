@@ -1,4 +1,4 @@
-"""The latency monitor and the times of commands, by themselves and through LATENCY on a running node."""
+"""Tests the latency monitor and per-command timing, in isolation and through LATENCY on a running node."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from respkv.shard.protocol.transaction import exec_args
 from tests.support.running import Wire, eventually, respkv
 
 
-def test_only_what_reaches_the_threshold_is_noted_and_off_nothing() -> None:
+def test_the_monitor_records_only_when_enabled_and_at_or_above_the_threshold() -> None:
     monitor = LatencyMonitor()
     monitor.note("command", 5.0)
     assert monitor.events == {}
@@ -29,7 +29,7 @@ def test_only_what_reaches_the_threshold_is_noted_and_off_nothing() -> None:
     assert [sample.millis for sample in monitor.events["command"].samples] == [100]
 
 
-def test_of_a_second_the_longest_is_kept_and_the_oldest_are_forgotten() -> None:
+def test_an_event_keeps_the_maximum_per_second_and_drops_the_oldest_samples() -> None:
     event = Event()
     for at_s, millis in ((1, 5), (1, 9), (1, 7), (2, 3)):
         event.add(at_s, millis)
@@ -39,7 +39,7 @@ def test_of_a_second_the_longest_is_kept_and_the_oldest_are_forgotten() -> None:
     assert (len(event.samples), event.samples[0].at_s, event.max_ms) == (160, 340, 9)
 
 
-def test_reset_forgets_what_is_named_or_everything() -> None:
+def test_reset_clears_the_named_events_or_all_events() -> None:
     monitor = LatencyMonitor()
     monitor.threshold_ms = 1
     for name in ("a", "b", "c"):
@@ -49,7 +49,7 @@ def test_reset_forgets_what_is_named_or_everything() -> None:
     assert monitor.events == {}
 
 
-def test_a_stall_is_explained_by_what_was_noted_meanwhile() -> None:
+def test_a_recorded_event_explains_one_loop_stall() -> None:
     monitor = LatencyMonitor()
     monitor.threshold_ms = 1
     monitor.note("command", 0.4)
@@ -57,7 +57,7 @@ def test_a_stall_is_explained_by_what_was_noted_meanwhile() -> None:
     assert not monitor.explains(0.5)
 
 
-def test_the_graph_is_redis_own() -> None:
+def test_the_graph_matches_the_redis_format() -> None:
     event = Event()
     now = int(time.time())
     for ago, millis in ((3, 100), (2, 300), (1, 200)):
@@ -69,7 +69,7 @@ def test_the_graph_is_redis_own() -> None:
     assert lines[8] == "sss"
 
 
-def test_the_doctor_tells_what_was_slow_and_what_to_do() -> None:
+def test_latency_doctor_reports_spikes_and_gives_advice() -> None:
     monitor = LatencyMonitor()
     assert "latency monitor is off" in report(monitor, 10_000)
     monitor.threshold_ms = 50
@@ -81,10 +81,10 @@ def test_the_doctor_tells_what_was_slow_and_what_to_do() -> None:
     assert "CONFIG SET slowlog" not in report(monitor, 10_000)
 
 
-# --- times ---
+# --- command timing ---
 
 
-def test_a_slow_transaction_is_a_command_and_no_fast_one() -> None:
+def test_a_slow_transaction_is_recorded_as_a_command_event() -> None:
     timekeeper = Timekeeper(Stats())
     timekeeper.configure(Config(latency_monitor_threshold_ms=1))
     timekeeper.applied_slowly("n2", exec_args([], [[b"SET", b"k", b"v"]]), 1.0)
@@ -92,7 +92,7 @@ def test_a_slow_transaction_is_a_command_and_no_fast_one() -> None:
     assert [(entry.args[0], entry.address) for entry in timekeeper.slowlog.newest(-1)] == [(b"EXEC", b"node n2")]
 
 
-def test_percentiles_are_at_most_an_eighth_too_high() -> None:
+def test_percentiles_overestimate_by_at_most_an_eighth() -> None:
     times = Times()
     for micros in range(1, 1001):
         times.add(micros / 1e6)
@@ -110,7 +110,7 @@ def test_the_histogram_is_cumulative_in_powers_of_two() -> None:
     assert Times().histogram() == {}
 
 
-def test_commands_that_ran_together_share_their_time() -> None:
+def test_batched_commands_share_the_execution_time_equally() -> None:
     stats, get, incr = Stats(), COMMANDS[b"GET"], COMMANDS[b"INCR"]
     stats.together |= {get: 2, incr: 1}
     stats.together_s = 0.3
@@ -143,7 +143,7 @@ def events(wire: Wire) -> dict[bytes, list[int]]:
     return {name: figures for name, *figures in reply}
 
 
-def test_a_slow_command_is_an_event_and_no_stall_besides(wire: Wire) -> None:
+def test_a_slow_command_is_not_also_reported_as_a_loop_stall(wire: Wire) -> None:
     wire("CONFIG SET latency-monitor-threshold 150")
     wire("DEBUG SLEEP 0.2")
     eventually(lambda: b"command" in events(wire))
@@ -159,7 +159,7 @@ def test_a_slow_command_is_an_event_and_no_stall_besides(wire: Wire) -> None:
     assert events(wire).get(b"command") is None
 
 
-def test_an_fdatasync_is_an_event(wire: Wire) -> None:
+def test_a_slow_fdatasync_is_recorded_as_an_event(wire: Wire) -> None:
     wire("CONFIG SET latency-monitor-threshold 1")
 
     def noted() -> bool:
@@ -169,7 +169,7 @@ def test_an_fdatasync_is_an_event(wire: Wire) -> None:
     eventually(noted)
 
 
-def test_latency_histogram_has_every_call(wire: Wire) -> None:
+def test_latency_histogram_counts_every_call(wire: Wire) -> None:
     wire("CONFIG RESETSTAT")
     for line in ("SET a 1", "SET a 2", "GET a", "CLIENT ID", "CLIENT GETNAME", "INCR a"):
         wire(line)

@@ -1,4 +1,4 @@
-"""A working directory may hold what it likes: processes of this package take their modules from elsewhere."""
+"""Tests that respkv's subprocesses never import modules from the working directory."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ NAMES = ("queue", "random", "typing", "signal", "rich", "structlog")
 
 @pytest.fixture
 def theirs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """The working directory: files of somebody's own, with names that this package imports."""
+    """Changes to a working directory whose files shadow modules that respkv imports."""
     for name in NAMES:
         (tmp_path / f"{name}.py").write_text(f"raise SystemExit('{name} of the working directory')\n")
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
 
-def test_what_is_launched_is_this_package_and_takes_nothing_from_the_working_directory(theirs: Path) -> None:
+def test_a_launched_process_ignores_modules_in_the_working_directory(theirs: Path) -> None:
     other = theirs / "respkv"
     other.mkdir()
     (other / "__init__.py").write_text("raise SystemExit('another respkv')\n")
@@ -34,7 +34,7 @@ def test_what_is_launched_is_this_package_and_takes_nothing_from_the_working_dir
     assert done.stdout.startswith("respkv ")
 
 
-def test_a_cluster_runs_where_files_are_named_like_modules(theirs: Path) -> None:
+def test_a_cluster_starts_in_a_directory_with_shadowing_modules(theirs: Path) -> None:
     port = free_ports(1)
     command = [sys.executable, "-m", "respkv", "cluster", "data", "--nodes", "1", "--port", str(port)]
     out = theirs / "out"

@@ -1,4 +1,4 @@
-"""The log of every node tells whom its replicas follow, once for each change."""
+"""Tests that a follower logs each change of leader exactly once."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def group(leader: str | None, term: int, *, asks: bool = False) -> Any:
     return SimpleNamespace(shard=2, leader_id=leader, term=term, elections=elections)
 
 
-def test_another_leader_or_term_is_told_once_and_nothing_of_this_node() -> None:
+def test_a_new_remote_leader_or_term_is_logged_once() -> None:
     news = LeaderNews("n1", 5.0, 0.0)
     with capture_logs() as events:
         for at, now in enumerate([("n2", 1), ("n2", 1), ("n3", 2), ("n3", 2), ("n1", 3), ("n3", 4), ("n3", 5)]):
@@ -28,8 +28,8 @@ def test_another_leader_or_term_is_told_once_and_nothing_of_this_node() -> None:
     assert events == [TOLD | {"leader": leader, "term": term} for leader, term in told]
 
 
-def test_that_there_is_no_leader_is_told_once_after_a_while_and_who_comes_then() -> None:
-    """Whether the leader's term is over, or the replica only asks whether it could be elected."""
+def test_a_missing_leader_is_logged_once_after_a_delay_and_so_is_the_next_leader() -> None:
+    """The leader counts as missing both when it is unknown and while the replica runs a pre-vote."""
     news = LeaderNews("n1", 5.0, 0.0)
     with capture_logs() as events:
         news.look(group("n2", 1), 10.0)
@@ -41,7 +41,7 @@ def test_that_there_is_no_leader_is_told_once_after_a_while_and_who_comes_then()
     assert events == [TOLD | {"leader": "n2", "term": 1}, missed, TOLD | {"leader": "n2", "term": 1}]
 
 
-def test_a_follower_on_a_running_cluster_tells_its_leader(tmp_path: Path) -> None:
+def test_followers_in_a_running_cluster_log_their_leader(tmp_path: Path) -> None:
     with respkv_cluster(tmp_path, 3, shards=1, replicas=3) as ports:
         for port in ports[1:]:
             eventually(lambda port=port: b"leader_known" in (tmp_path / f"{port}.log").read_bytes())  # type: ignore[misc]

@@ -1,4 +1,4 @@
-"""A listening socket takes many connections in one turn of the loop; which addresses and ports can be had."""
+"""Tests listeners: accepting many connections per loop iteration, optional addresses, and ports in use."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from respkv.net.listener import ACCEPTS_PER_TURN, connect, listen
 from tests.support.running import free_ports
 
 HOST = "127.0.0.1"
-MISSING = "192.0.2.1"  # of a network for documentation: no machine has it
+MISSING = "192.0.2.1"  # reserved for documentation, so no machine has it
 
 
 class Guest(asyncio.Protocol):
@@ -45,12 +45,12 @@ async def turns_until_all_are_in(guests: int) -> int:
             server.close()
 
 
-def test_guests_who_come_at_once_are_let_in_at_many_per_turn() -> None:
+def test_many_connections_are_accepted_per_loop_iteration() -> None:
     guests = 8 * ACCEPTS_PER_TURN
     assert uvloop.run(turns_until_all_are_in(guests)) < guests / 4
 
 
-def test_nobody_listens_once_all_servers_are_closed() -> None:
+def test_closing_all_servers_closes_the_listening_socket() -> None:
     async def scenario() -> int:
         servers = await listen(asyncio.get_running_loop(), lambda: Guest([]), [HOST], 0, backlog=5)
         port = servers[0].sockets[0].getsockname()[1]
@@ -64,7 +64,7 @@ def test_nobody_listens_once_all_servers_are_closed() -> None:
 
 
 async def listen_and_close(addresses: Sequence[str], port: int = 0, option: str = "port") -> set[str]:
-    """The addresses at which it listened."""
+    """Listens, closes the listeners again, and returns the addresses that were bound."""
     servers = await listen(asyncio.get_running_loop(), lambda: Guest([]), addresses, port, backlog=5, option=option)
     found = {sock.getsockname()[0] for server in servers for sock in server.sockets}
     for server in servers:
@@ -73,7 +73,7 @@ async def listen_and_close(addresses: Sequence[str], port: int = 0, option: str 
     return found
 
 
-def test_an_address_that_may_be_missing_is_left_out() -> None:
+def test_an_unavailable_optional_address_is_skipped() -> None:
     assert uvloop.run(listen_and_close([f"-{MISSING}", "-0.0.0.0"])) == {"0.0.0.0"}
     with pytest.raises(ConfigError, match=f"bind: {MISSING}, port 0: Cannot assign requested address"):
         uvloop.run(listen_and_close([HOST, MISSING]))
@@ -83,7 +83,7 @@ def test_an_address_that_may_be_missing_is_left_out() -> None:
 
 @pytest.fixture
 def outgoing() -> Iterator[socket.socket]:
-    """A connection to a server of ours, from a port that the system gives to no other one."""
+    """Yields a connection to a local server from a source port outside the ephemeral range."""
     source = HOST, free_ports(1)
     with (
         socket.create_server((HOST, 0)) as server,
@@ -92,21 +92,23 @@ def outgoing() -> Iterator[socket.socket]:
         yield client
 
 
-def test_a_port_that_an_outgoing_connection_has_is_waited_for(outgoing: socket.socket) -> None:
+def test_bind_is_retried_while_an_outgoing_connection_uses_the_port(outgoing: socket.socket) -> None:
     port = outgoing.getsockname()[1]
 
     async def scenario() -> set[str]:
         waits = asyncio.create_task(listen_and_close([HOST], port))
         done, _ = await asyncio.wait([waits], timeout=4 * listener.RETRY_S)
         assert not done
-        outgoing.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")  # closed at once
+        outgoing.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")  # close without TIME_WAIT
         outgoing.close()
         return await waits
 
     assert uvloop.run(scenario()) == {HOST}
 
 
-def test_who_has_the_port_and_what_to_do_is_told(outgoing: socket.socket, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bind_timeout_reports_the_cause_and_the_remedy(
+    outgoing: socket.socket, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(listener, "BIND_TIMEOUT_S", 0.0)
     port = outgoing.getsockname()[1]
     told = f"peer-port: {port} at {HOST}: Address already in use: an outgoing connection uses it; choose a port outside"
@@ -114,7 +116,7 @@ def test_who_has_the_port_and_what_to_do_is_told(outgoing: socket.socket, monkey
         uvloop.run(listen_and_close([HOST], port, "peer-port"))
 
 
-def test_a_port_that_a_server_has_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bind_fails_immediately_if_another_server_listens_on_the_port(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "BIND_TIMEOUT_S", 1e9)
     with socket.create_server((HOST, 0)) as server:
         port = server.getsockname()[1]
@@ -123,13 +125,13 @@ def test_a_port_that_a_server_has_is_not_waited_for(monkeypatch: pytest.MonkeyPa
             uvloop.run(listen_and_close([HOST], port, "tls-port"))
 
 
-def test_a_connection_of_ours_keeps_nobody_from_listening_on_its_port() -> None:
+def test_our_outgoing_connections_do_not_block_listening_on_their_ports() -> None:
     async def scenario(close: bool) -> set[str]:
         with socket.create_server((HOST, 0)) as server:
             client = await connect(asyncio.get_running_loop(), HOST, server.getsockname()[1])
             with client:
                 port = client.getsockname()[1]
-                if close:  # it is remembered for a minute then
+                if close:  # leaves the socket in TIME_WAIT
                     client.close()
                 return await listen_and_close([HOST], port)
 
@@ -139,5 +141,5 @@ def test_a_connection_of_ours_keeps_nobody_from_listening_on_its_port() -> None:
         except ConfigError:
             return False
 
-    for close in (False, True):  # once closed, the port may become that of somebody else's connection
+    for close in (False, True):  # after the close, another process may take the port
         assert any(listens(close) for _ in range(5))

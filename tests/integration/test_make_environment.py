@@ -1,4 +1,4 @@
-"""With which Python `make` makes its environment."""
+"""Tests which interpreter `make` uses to create the virtual environment."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ ROOT = Path(__file__).parents[2]
 
 
 def said(*command: str) -> str:
-    """What `command` prints, run as from a shell: the flags of a `make` that runs this test are not its."""
+    """Returns the output of `command`, run without the variables of an enclosing `make`."""
     outer = {"MAKEFLAGS", "MFLAGS", "MAKELEVEL", "MAKEOVERRIDES", "PYTHON"}
     env = {name: value for name, value in os.environ.items() if name not in outer}
     return subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, check=True).stdout.strip()
 
 
-def test_it_is_new_enough_and_the_systems_own_where_that_will_do() -> None:
+def test_make_prefers_the_system_python_if_it_is_suitable() -> None:
     python = said(".ci/python")
     assert said(python, "-c", "import sys; print(sys.version_info >= (3, 11))") == "True"
     own = Path("/usr/bin/python3")
@@ -26,5 +26,5 @@ def test_it_is_new_enough_and_the_systems_own_where_that_will_do() -> None:
     assert said("make", "-nB", ".venv/.stamp").startswith(f".ci/venv {python} .")
 
 
-def test_another_can_be_chosen() -> None:
+def test_the_python_variable_overrides_the_interpreter() -> None:
     assert said("make", "-nB", "PYTHON=mine", ".venv/.stamp").startswith(".ci/venv mine .")

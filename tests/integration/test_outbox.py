@@ -1,4 +1,4 @@
-"""Messages for clients that do not read: bounded, and the client is let go; peers likewise."""
+"""Tests output buffer limits for subscribers that do not read, and pub/sub requests to peers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.running import Wire, eventually, respkv
 
 
 class Client:
-    """A client that has taken all but `output_bytes`."""
+    """A stub client with `output_bytes` of unread output."""
 
     def __init__(self) -> None:
         self.session = SimpleNamespace(id=1, address="a:1")
@@ -40,7 +40,7 @@ def outbox() -> Outbox:
     return made
 
 
-def test_messages_of_a_turn_leave_together(outbox: Outbox) -> None:
+def test_messages_of_one_loop_iteration_are_sent_in_one_write(outbox: Outbox) -> None:
     client: Any = Client()
     outbox.push(client, b"a")
     outbox.push(client, b"b")
@@ -51,7 +51,7 @@ def test_messages_of_a_turn_leave_together(outbox: Outbox) -> None:
     assert client.got == [b"ab"]
 
 
-def test_above_the_hard_limit_a_client_goes_at_once(outbox: Outbox) -> None:
+def test_a_client_above_the_hard_limit_is_disconnected_immediately(outbox: Outbox) -> None:
     client: Any = Client()
     client.output_bytes = 101
     outbox.push(client, b"a")
@@ -60,7 +60,9 @@ def test_above_the_hard_limit_a_client_goes_at_once(outbox: Outbox) -> None:
     assert outbox.closed == 1
 
 
-def test_above_the_soft_limit_it_has_some_time(outbox: Outbox, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_client_above_the_soft_limit_is_disconnected_after_the_grace_period(
+    outbox: Outbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
     now = 1000.0
     monkeypatch.setattr(Clock, "now", lambda: now)
     patient, slow = Client(), Client()
@@ -78,7 +80,7 @@ def test_above_the_soft_limit_it_has_some_time(outbox: Outbox, monkeypatch: pyte
     assert (patient.aborted, slow.aborted) == (False, True)
 
 
-def test_a_subscriber_that_does_not_read_is_closed_and_logged_and_others_are_not(tmp_path: Path) -> None:
+def test_only_the_slow_subscriber_is_disconnected_and_logged(tmp_path: Path) -> None:
     options = ("--client-output-buffer-limit", "pubsub 2mb 1mb 60")
     with respkv(tmp_path, *options) as port, Wire(port) as slow, Wire(port) as good, Wire(port) as publisher:
         slow.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65536)
@@ -92,7 +94,7 @@ def test_a_subscriber_that_does_not_read_is_closed_and_logged_and_others_are_not
         assert good.reply() == [b"message", b"b", b"x"]
 
 
-def test_limits_are_written_as_redis_writes_them() -> None:
+def test_output_limits_use_the_redis_syntax() -> None:
     default = OutputLimits()
     assert str(default) == "normal 0 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60"
     changed = output_limits(default)("pubsub 1mb 512kb 5 replica 0 0 0")
@@ -103,7 +105,7 @@ def test_limits_are_written_as_redis_writes_them() -> None:
             output_limits(default)(bad)
 
 
-# --- questions to other nodes
+# --- requests to peers
 
 
 class Peers:
@@ -119,7 +121,7 @@ class Peers:
         return True
 
 
-def test_a_question_ends_when_all_have_answered_or_are_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_request_completes_when_all_peers_reply_disconnect_or_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 1000.0
     monkeypatch.setattr(Clock, "now", lambda: now)
     peers, answers = Peers(), []
@@ -128,7 +130,7 @@ def test_a_question_ends_when_all_have_answered_or_are_gone(monkeypatch: pytest.
     request = peers.sent[0][1][2]
     assert peers.sent == [(name, (PUBLISH, 0, request, False, b"c", b"m")) for name in ("a", "b")]
     news.receive("a", [TOLD, 0, request, [2], []])
-    news.receive("a", [TOLD, 0, request, [9], []])  # says it again
+    news.receive("a", [TOLD, 0, request, [9], []])  # a duplicate reply
     assert answers == []
     news.link_down("b")
     assert answers == [[([2], [])]]
@@ -144,6 +146,6 @@ def test_a_question_ends_when_all_have_answered_or_are_gone(monkeypatch: pytest.
     "message",
     [[TOLD, 0, 1, [-1], []], [TOLD, 0, 1, [1], ["text"]], [PUBLISH, 0, 1, False, b"c"], [PUBLISH, 0, 1, 1, b"c", b"m"]],
 )
-def test_what_no_node_in_order_says_breaks_the_link(message: list[Any]) -> None:
+def test_malformed_peer_messages_are_rejected(message: list[Any]) -> None:
     with pytest.raises(BadMessage):
         PeerMessages(Peers()).receive("a", message)  # type: ignore[arg-type]

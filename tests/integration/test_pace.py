@@ -1,4 +1,4 @@
-"""The pace of entries: what clients write is gathered while they are still sending."""
+"""Tests batch pacing: the leader delays a log entry while clients are still sending writes."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[.
     ("gathered", "held"),
     [
         ([0], [False]),
-        ([1], [False]),  # a client that comes alone
+        ([1], [False]),  # a single client
         ([8, 8], [True, False]),
         ([8, 9], [True, False]),
         ([8, 10, 30, 30], [True, True, True, False]),
-        ([8, 8, 8, 8], [True, False, False, False]),  # what waits behind others that are under way
+        ([8, 8, 8, 8], [True, False, False, False]),  # writes queued after a batch in flight
         ([8, 0, 3], [True, False, True]),
-        ([8, 8, 0, 6, 8], [True, False, False, True, False]),  # all are there again
-        ([16, 16, 0, 4, 4, 0, 14], [True, False, False, True, False, False, False]),  # nearly all
+        ([8, 8, 0, 6, 8], [True, False, False, True, False]),  # all clients are back
+        ([16, 16, 0, 4, 4, 0, 14], [True, False, False, True, False, False, False]),  # nearly all clients are back
         ([16, 16, 0, 4, 4, 0, 13], [True, False, False, True, False, False, True]),
     ],
 )
-def test_it_holds_as_long_as_each_turn_brings_more(gathered: list[int], held: list[bool]) -> None:
+def test_a_batch_is_held_while_each_loop_iteration_adds_writes(gathered: list[int], held: list[bool]) -> None:
     pace = Pace(lambda: 0.0)
     found = []
     for count in gathered:
@@ -44,9 +44,9 @@ def test_it_holds_as_long_as_each_turn_brings_more(gathered: list[int], held: li
     assert found == held
 
 
-def test_halves_that_have_parted_find_each_other() -> None:
+def test_clients_split_into_two_batches_are_merged_again() -> None:
     pace = Pace(lambda: 0.0)
-    for gathered in 1, 25:  # after a client that was alone, the first half comes
+    for gathered in 1, 25:  # a single client, then the first half of the clients
         pace.look(gathered)
     held = []
     for _ in range(2 * TRUSTED):
@@ -56,7 +56,7 @@ def test_halves_that_have_parted_find_each_other() -> None:
             break
     assert held == [False] * (len(held) - 1) + [True]
     assert len(held) <= TRUSTED + 1
-    pace.look(50)  # the other half has come back meanwhile
+    pace.look(50)  # the second half has arrived
     pace.look(50)
     assert not pace.holds
     pace.look(0)
@@ -64,7 +64,7 @@ def test_halves_that_have_parted_find_each_other() -> None:
     assert pace.holds
 
 
-def test_it_loses_patience_with_clients_that_do_not_end() -> None:
+def test_a_batch_is_released_after_the_maximum_delay() -> None:
     now = 7.0
     pace = Pace(lambda: now)
     for count, after_s, holds in [(2, 0.0, True), (4, 0.9, True), (6, 1.0, False), (2, 1.1, True), (4, 2.0, True)]:
@@ -78,7 +78,7 @@ def test_it_loses_patience_with_clients_that_do_not_end() -> None:
     [(1, 1, 1), (1, HELD_BYTES_MAX, 2), (3, 1, 1), (3, HELD_BYTES_MAX, 2)],
     ids=["alone", "alone and long", "replicas", "replicas and long"],
 )
-def test_a_shard_waits_if_it_has_not_much_to_write(
+def test_a_shard_holds_only_small_batches(
     make: Callable[..., World], size: int, value_bytes: int, entries: int
 ) -> None:
     world = make(size)
@@ -93,7 +93,7 @@ def test_a_shard_waits_if_it_has_not_much_to_write(
     proposer.batcher.put(0, b"a'", b"v")
     proposer.pump()
     assert proposer.leading.proposed - before == entries - 1
-    assert leader.scheduled  # it is pumped again in the next turn
+    assert leader.scheduled  # it runs again in the next loop iteration
     clients.append(writes(world, leader, [b"b"]))
     proposer.leading.pace.holds = False
     world.settle(0.3)
@@ -102,10 +102,10 @@ def test_a_shard_waits_if_it_has_not_much_to_write(
     idle(world)
 
 
-def test_a_node_gathers_for_all_its_shards_until_a_turn_brings_nothing(tmp_path: Path) -> None:
+def test_a_node_holds_the_batches_of_all_shards_until_an_iteration_adds_nothing(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with serving(alone(tmp_path)) as (node,):
-            node.pace._now = lambda: 0.0  # however slow the machine is
+            node.pace._now = lambda: 0.0  # freeze the clock so that the delay never expires
             proposers = node.proposers
             before = [proposer.leading.proposed for proposer in proposers]
             part = Waiter()

@@ -1,4 +1,4 @@
-"""A node works on a system without Linux's own calls, and only `respkv.system.platform` uses them."""
+"""Tests that a node runs without Linux-specific calls and that only `respkv.system.platform` uses them."""
 
 from __future__ import annotations
 

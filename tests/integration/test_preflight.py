@@ -1,4 +1,4 @@
-"""What a server cannot be started with: each is one line that names the option and what was asked for."""
+"""Tests startup checks: each invalid setting gives a one-line error that names the option and its value."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def refusal(flags: dict[str, str]) -> str:
         ({"dir": "junk/data"}, "dir: junk/data: Not a directory"),
     ],
 )
-def test_what_cannot_be_is_told_before_anything_is_opened(
+def test_invalid_settings_are_reported_before_any_file_is_created(
     flags: dict[str, str], line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -60,27 +60,27 @@ def test_what_cannot_be_is_told_before_anything_is_opened(
     assert [path.name for path in tmp_path.iterdir()] == ["junk"]
 
 
-def test_directories_of_authorities_must_be_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """OpenSSL takes any name for one."""
+def test_tls_ca_cert_dir_must_exist(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """OpenSSL does not check that the directory exists."""
     monkeypatch.setattr("ssl.SSLContext.load_cert_chain", lambda *_: None)
     flags = {"tls-port": "7000", "tls-cert-file": __file__, "tls-ca-cert-dir": str(tmp_path / "none")}
     assert refusal(flags) == f"tls-ca-cert-dir: {tmp_path / 'none'}: no such directory"
 
 
-def test_what_can_be_is_not_refused(tmp_path: Path) -> None:
+def test_valid_settings_pass(tmp_path: Path) -> None:
     flags = {"dir": str(tmp_path / "new" / "data"), "user": "foo on +get", "rename-command": 'FLUSHALL ""'}
     preflight.check(load(environ={}, flags=flags | {"unixsocket": str(tmp_path / "socket")}))
     assert (tmp_path / "new" / "data").is_dir()
 
 
 def server(directory: Path, *flags: str) -> subprocess.CompletedProcess[str]:
-    """What `respkv server` says that does not start."""
+    """Runs a `respkv server` that is expected to fail at startup, and returns the finished process."""
     command = [sys.executable, "-m", "respkv", "server", "--dir", str(directory / "data"), *flags]
     environ = os.environ | {"PYTHONPATH": str(ROOT)}
     return subprocess.run(command, capture_output=True, text=True, timeout=60, cwd=directory, env=environ, check=False)
 
 
-def test_a_server_that_cannot_be_ends_with_status_2_and_one_line(tmp_path: Path) -> None:
+def test_an_invalid_setting_prints_one_line_and_exits_with_status_2(tmp_path: Path) -> None:
     done = server(tmp_path, "--rename-command", "NOSUCH x")
     assert (done.returncode, done.stdout) == (2, "")
     assert done.stderr == "respkv: rename-command: no such command: NOSUCH\n"
@@ -95,9 +95,7 @@ def test_a_server_that_cannot_be_ends_with_status_2_and_one_line(tmp_path: Path)
         ("--port {free} --unixsocket data", "unixsocket: data: Address already in use"),
     ],
 )
-def test_what_only_opening_shows_is_an_event_that_names_the_option_and_status_1(
-    flags: str, told: str, tmp_path: Path
-) -> None:
+def test_a_bind_failure_logs_the_option_and_exits_with_status_1(flags: str, told: str, tmp_path: Path) -> None:
     free = free_ports(1)
     with socket.create_server((HOST, 0)) as other:
         taken = other.getsockname()[1]

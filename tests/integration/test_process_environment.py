@@ -1,4 +1,4 @@
-"""Processes in odd surroundings: without standard streams, with limits, with a umask that allows everything."""
+"""Tests unusual process environments: closed standard streams, resource limits and permissive umasks."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ def in_shell(redirections: str, *command: str, before: str = "") -> list[str]:
 
 @contextmanager
 def node(directory: Path, *options: str, redirections: str = "", before: str = "") -> Iterator[tuple[int, int]]:
-    """Its process id and port; it has to stop in order."""
+    """Runs a node, yields its pid and port, and asserts that it shuts down cleanly."""
     port = free_ports(1)
     data = str(directory / "data")
     command = ("-m", "respkv", "server", "--dir", data, "--port", str(port), *options)
     process = subprocess.Popen(in_shell(redirections, *command, before=before), env=ENVIRONMENT)
 
     def answers() -> bool:
-        assert process.poll() is None, "the node ended at once"
+        assert process.poll() is None, "the node exited during startup"
         try:
             Wire(port).socket.close()
         except OSError:
@@ -73,15 +73,13 @@ def test_a_node_runs_without_standard_streams(tmp_path: Path, redirections: str)
         (">/dev/full", 1, "respkv: standard output: No space left on device\n"),
     ],
 )
-def test_a_tool_whose_output_nobody_can_have_still_tells_by_its_status(
-    redirections: str, status: int, said: str
-) -> None:
+def test_the_exit_status_is_correct_when_stdout_is_closed_or_full(redirections: str, status: int, said: str) -> None:
     command = in_shell(redirections, "-m", "respkv", "keyslot", "key")
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (status, said)
 
 
-def test_a_node_that_has_failed_ends_although_nobody_reads_its_log() -> None:
+def test_a_fatal_error_exits_even_if_stderr_is_a_broken_pipe() -> None:
     fail = "from respkv import log; from respkv.node import node; log.setup(); "
     fail += "node.Node.fatal(None, OSError('a failed sync'))"
     script = f"import os\ntry:\n    {fail}\nfinally:\n    os._exit(7)  # a node would go on here\n"
@@ -91,7 +89,7 @@ def test_a_node_that_has_failed_ends_although_nobody_reads_its_log() -> None:
         assert subprocess.run([sys.executable, "-c", script], env=ENVIRONMENT, stderr=broken).returncode == 1
 
 
-def test_missing_threads_are_one_line(
+def test_a_low_thread_limit_gives_a_one_line_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     check_threads()
@@ -121,7 +119,9 @@ def test_missing_threads_are_one_line(
 @pytest.mark.parametrize(
     ("umask", "directories", "log"), [("000", 0o775, 0o664), ("002", 0o775, 0o664), ("027", 0o750, 0o640)]
 )
-def test_the_umask_lets_others_read_but_never_write(tmp_path: Path, umask: str, directories: int, log: int) -> None:
+def test_files_follow_the_umask_but_are_never_world_writable(
+    tmp_path: Path, umask: str, directories: int, log: int
+) -> None:
     there = tmp_path / "there"
     there.mkdir()
     there.chmod(0o777)
@@ -135,7 +135,7 @@ def test_the_umask_lets_others_read_but_never_write(tmp_path: Path, umask: str, 
     assert there.stat().st_mode & 0o777 == 0o777
 
 
-def test_a_limit_of_file_sizes_is_told_with_the_file(tmp_path: Path) -> None:
+def test_exceeding_the_file_size_limit_names_the_limit_and_the_file(tmp_path: Path) -> None:
     server = ("-m", "respkv", "server", "--dir", str(tmp_path / "data"), "--port", str(free_ports(1)))
     command = in_shell("", *server, "--log-format", "json", before="ulimit -f 1000;")
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True)
@@ -146,7 +146,7 @@ def test_a_limit_of_file_sizes_is_told_with_the_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("call", ["write", "truncate", "allocate"])
-def test_an_error_of_the_disk_names_the_file(tmp_path: Path, call: str) -> None:
+def test_disk_errors_name_the_file(tmp_path: Path, call: str) -> None:
     file = tmp_path / "file"
     file.write_bytes(b"x")
     with file.open("rb") as opened, pytest.raises(OSError, match=str(file)) as raised:
@@ -154,7 +154,7 @@ def test_an_error_of_the_disk_names_the_file(tmp_path: Path, call: str) -> None:
     assert raised.value.filename == str(file)
 
 
-def test_the_nodes_of_a_cluster_get_what_all_can_share(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_nodes_inherit_only_settings_that_they_can_share(monkeypatch: pytest.MonkeyPatch) -> None:
     shared = {
         "RESPKV_CLUSTER_FOLLOW_CLIENTS": "no",
         "RESPKV_CLUSTER_PREFERRED_ENDPOINT_TYPE": "hostname",

@@ -1,4 +1,4 @@
-"""Files that must be there after a power loss: replaced whole, with their mode, owner and links."""
+"""Tests atomic, durable file replacement that preserves mode, owner and symbolic links."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ OLD, NEW = b"old" * 3000, b"new" * 4000
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_what_was_replaced_outlives_a_power_loss(tmp_path: Path, seed: int) -> None:
+def test_a_replaced_file_survives_a_power_loss(tmp_path: Path, seed: int) -> None:
     disk = SimDisk(tmp_path / "disk", random.Random(seed))
     file = disk.root / "file"
     for content in (OLD, NEW):
@@ -28,7 +28,7 @@ def test_what_was_replaced_outlives_a_power_loss(tmp_path: Path, seed: int) -> N
 
 
 @pytest.mark.parametrize("step", range(1, 6))
-def test_a_power_loss_on_the_way_leaves_the_old_file_or_the_new_one(tmp_path: Path, step: int) -> None:
+def test_a_power_loss_during_replacement_leaves_the_old_or_the_new_file(tmp_path: Path, step: int) -> None:
     for seed in range(20):
         disk = SimDisk(tmp_path / str(seed), random.Random(seed))
         file = disk.root / "file"
@@ -41,7 +41,7 @@ def test_a_power_loss_on_the_way_leaves_the_old_file_or_the_new_one(tmp_path: Pa
         assert file.read_bytes() in {OLD, NEW}
 
 
-def test_the_names_of_new_directories_are_durable_from_the_top(tmp_path: Path) -> None:
+def test_new_directories_are_synced_from_the_top_down(tmp_path: Path) -> None:
     synced: list[Path] = []
 
     class Noting(Disk):
@@ -54,7 +54,7 @@ def test_the_names_of_new_directories_are_durable_from_the_top(tmp_path: Path) -
     assert synced == [tmp_path, tmp_path / "a", tmp_path / "a" / "b"]
 
 
-def test_mode_and_link_stay(tmp_path: Path) -> None:
+def test_mode_and_symlink_are_preserved(tmp_path: Path) -> None:
     file, link = tmp_path / "real" / "file", tmp_path / "link"
     file.parent.mkdir()
     link.symlink_to(file)
@@ -69,7 +69,7 @@ def test_mode_and_link_stay(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="only root may give files away")
-def test_the_owner_stays(tmp_path: Path) -> None:
+def test_the_owner_is_preserved(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_bytes(OLD)
     os.chown(file, 1234, 5678)
@@ -77,7 +77,7 @@ def test_the_owner_stays(tmp_path: Path) -> None:
     assert (file.stat().st_uid, file.stat().st_gid) == (1234, 5678)
 
 
-def test_a_group_that_cannot_be_kept_leaves_no_other_one_to_read(
+def test_group_permissions_are_dropped_if_the_group_cannot_be_preserved(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "file"
@@ -100,7 +100,7 @@ def test_a_group_that_cannot_be_kept_leaves_no_other_one_to_read(
 
 
 @pytest.mark.parametrize("code", [errno.EBUSY, errno.EROFS])
-def test_a_file_that_cannot_be_replaced_stays_as_it_is(tmp_path: Path, code: int) -> None:
+def test_a_failed_replacement_leaves_the_file_unchanged(tmp_path: Path, code: int) -> None:
     class Mounted(Disk):
         def rename(self, old: Path, new: Path) -> None:
             raise OSError(code, os.strerror(code), str(old), None, str(new))
@@ -114,7 +114,7 @@ def test_a_file_that_cannot_be_replaced_stays_as_it_is(tmp_path: Path, code: int
     assert list(tmp_path.iterdir()) == [file]
 
 
-def test_acl_save_and_config_rewrite_keep_mode_and_link(tmp_path: Path) -> None:
+def test_acl_save_and_config_rewrite_preserve_mode_and_symlink(tmp_path: Path) -> None:
     (tmp_path / "etc").mkdir()
     users, config = tmp_path / "etc" / "users.acl", tmp_path / "etc" / "respkv.toml"
     users.write_text("user default on nopass ~* &* +@all\n")

@@ -1,4 +1,4 @@
-"""The turn of a node: what its disk has by its end, and what leaves before what."""
+"""Tests one loop iteration of a node: what is synced by its end, and the order of syncs, replies and applies."""
 
 from __future__ import annotations
 
@@ -36,20 +36,22 @@ def cluster(tmp_path: Path) -> list[Config]:
 
 
 def incr(node: NodeCore, key: bytes) -> Waiter:
-    """Writes to the first shard."""
+    """Submits an INCR to the first shard."""
     part = Waiter()
     node.proposers[0].write(part, 0, [b"INCR", key])
     return part
 
 
 async def nothing_open(node: NodeCore) -> None:
-    """Its leaders may run commands."""
+    """Waits until every replica has applied its whole log, so that leaders can execute commands."""
     groups = [replica.group for replica in node.replicas.values()]
     await until(lambda: all(group.applied == group.log.last_index for group in groups))
 
 
 @pytest.mark.parametrize(("key_bytes", "at_once"), [(1, True), (INLINE_SYNC_BYTES_MAX, False)])
-def test_a_quick_disk_has_short_writes_at_the_end_of_the_turn(tmp_path: Path, key_bytes: int, at_once: bool) -> None:
+def test_small_writes_to_a_fast_disk_are_synced_within_the_loop_iteration(
+    tmp_path: Path, key_bytes: int, at_once: bool
+) -> None:
     async def scenario() -> None:
         async with serving(alone(tmp_path)) as (node,):
             await nothing_open(node)
@@ -57,7 +59,7 @@ def test_a_quick_disk_has_short_writes_at_the_end_of_the_turn(tmp_path: Path, ke
             part = incr(node, b"k" * key_bytes)
             node.scheduler.run()
             assert (node.journal.synced == node.journal.sequence) is at_once
-            assert part.ended.is_set() is at_once  # and so is what has to wait for nobody else
+            assert part.ended.is_set() is at_once  # a single node also replies within the iteration
             assert not (at_once and node.scheduler._dirty)
             await part.wait()
             assert part.replies == [1]
@@ -65,7 +67,7 @@ def test_a_quick_disk_has_short_writes_at_the_end_of_the_turn(tmp_path: Path, ke
     asyncio.run(scenario())
 
 
-def test_a_put_is_answered_when_the_disk_has_it_and_applied_behind_that(tmp_path: Path) -> None:
+def test_a_put_is_acknowledged_after_the_sync_and_before_it_is_applied(tmp_path: Path) -> None:
     story: list[str] = []
 
     class Put(Waiter):
@@ -98,13 +100,13 @@ def test_a_put_is_answered_when_the_disk_has_it_and_applied_behind_that(tmp_path
             assert story == ["sent", "synced", "answered", "sent", "applied", "sent"]
             assert part.ended.is_set()
             assert node.proposers[0].get_plain(0, b"key") == b"value"
-            assert node.replicas[0].group.lease_until > Clock.now()  # rested in between
+            assert node.replicas[0].group.lease_until > Clock.now()  # the lease is valid after the apply
 
     asyncio.run(scenario())
 
 
 @pytest.mark.parametrize("own", [True, False])
-def test_who_has_cached_a_value_hears_of_a_change_before_anybody_has_the_reply(tmp_path: Path, own: bool) -> None:
+def test_cache_invalidations_are_sent_no_later_than_the_write_is_acknowledged(tmp_path: Path, own: bool) -> None:
     told, sent = b">2\r\n$10\r\ninvalidate\r\n*1\r\n$3\r\nkey\r\n", []
 
     async def scenario() -> None:
@@ -131,7 +133,7 @@ def test_who_has_cached_a_value_hears_of_a_change_before_anybody_has_the_reply(t
 
 
 @pytest.mark.parametrize("is_suspended", [True, False])
-def test_replies_do_not_wait_for_a_run_that_takes_long(tmp_path: Path, is_suspended: bool) -> None:
+def test_replies_are_sent_before_a_suspended_execution_resumes(tmp_path: Path, is_suspended: bool) -> None:
     story: list[str] = []
 
     async def scenario() -> None:
@@ -152,10 +154,10 @@ def test_replies_do_not_wait_for_a_run_that_takes_long(tmp_path: Path, is_suspen
     assert story[:2] == (["sent", "the run goes on"] if is_suspended else ["the run goes on", "sent"])
 
 
-def test_a_long_write_goes_on_turn_by_turn(tmp_path: Path) -> None:
+def test_a_large_write_completes_over_several_loop_iterations(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with serving(alone(tmp_path)) as (node,):
-            node.journal_sync.syncer._judge = lambda seconds: None  # the disk stays fast
+            node.journal_sync.syncer._judge = lambda seconds: None  # keeps the disk classified as fast
             node.journal_sync.syncer._is_fast = True
             for value_bytes in (1 << 10, 9 << 20, 1 << 10):
                 part = Waiter()
@@ -169,7 +171,7 @@ def test_a_long_write_goes_on_turn_by_turn(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_a_command_that_writes_much_has_time_for_it(tmp_path: Path) -> None:
+def test_a_large_write_extends_its_deadline(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with serving(alone(tmp_path)) as (node,):
             await nothing_open(node)
@@ -185,7 +187,7 @@ def test_a_command_that_writes_much_has_time_for_it(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_what_has_gathered_meanwhile_has_its_own_turn(tmp_path: Path) -> None:
+def test_a_write_that_arrives_during_a_sync_waits_for_the_next_iteration(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with serving(alone(tmp_path)) as (node,):
             await nothing_open(node)
@@ -208,7 +210,7 @@ def test_what_has_gathered_meanwhile_has_its_own_turn(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_what_is_written_without_waiting_for_the_disk_is_not_synced_in_the_turn(tmp_path: Path) -> None:
+def test_appendfsync_no_skips_the_sync_in_the_loop_iteration(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with serving(alone(tmp_path, appendfsync="no")) as (node,):
             node.journal_sync.syncer._is_fast = True
@@ -225,13 +227,13 @@ def test_what_is_written_without_waiting_for_the_disk_is_not_synced_in_the_turn(
     asyncio.run(scenario())
 
 
-def test_a_follower_with_a_quick_disk_acknowledges_in_the_turn_that_brought_an_entry(
+def test_a_follower_with_a_fast_disk_acknowledges_an_entry_in_the_same_iteration(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     story: list[tuple[Any, ...]] = []
 
     def follow(follower: NodeCore, leader: str) -> None:
-        """Notes the turns of `follower`, its syncs and what it acknowledges."""
+        """Records the loop iterations, syncs and acknowledgements of `follower`."""
         turn, link = follower.scheduler.run, follower.peers.links[leader]
         sync_all = follower.journal_sync.syncer._sync_all
         send_now = link.send_now
@@ -294,7 +296,7 @@ def test_a_follower_decodes_an_entry_once(tmp_path: Path, monkeypatch: pytest.Mo
     asyncio.run(scenario())
 
 
-def test_only_the_very_command_that_was_decoded_is_not_decoded_again() -> None:
+def test_a_decoded_entry_is_reused_only_for_the_same_command() -> None:
     machine = MagicMock()
     outcomes = Outcomes(MagicMock(), MagicMock(), send=MagicMock(), wake=MagicMock())
     applying = Applying(
@@ -306,7 +308,7 @@ def test_only_the_very_command_that_was_decoded_is_not_decoded_again() -> None:
     applying.keep_decoded(6, command, decoded)
     applying.apply(5, 1, command)
     assert machine.apply.call_args.args[2] == 7
-    applying.apply(6, 1, other)  # another leader's
+    applying.apply(6, 1, other)  # a different leader's entry at the same index
     assert machine.apply.call_args.args[2] == 2
     assert not applying._decoded
     for index in range(7, 8 + DECODED_MAX):
@@ -316,13 +318,13 @@ def test_only_the_very_command_that_was_decoded_is_not_decoded_again() -> None:
     assert machine.apply.call_args.args[2] == 1
 
 
-def test_what_waits_behind_long_commands_has_time_as_long_as_some_are_run(
+def test_queued_commands_do_not_time_out_while_slow_commands_make_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
         async with serving(alone(tmp_path)) as (node,):
             await nothing_open(node)
-            monkeypatch.setattr(executor, "LONG_RUN_S", 0.0)  # each command is a long one
+            monkeypatch.setattr(executor, "LONG_RUN_S", 0.0)  # treats every command as slow
             proposer, now, passed_s = node.proposers[0], node.proposers[0].batcher.now, 0.0
             proposer.batcher.now = lambda: now() + passed_s
             parts = []

@@ -1,8 +1,8 @@
-"""Real nodes for the tests: `python -m respkv` processes on free loopback ports, in a directory of their own.
+"""Runs real clusters for tests: `python -m respkv` processes on free loopback ports, each with its own directory.
 
-A `TestCluster` writes its configuration with `respkv cluster --init-only`, starts each node by itself, waits for
-leaders, finds them by INFO, kills, stops, freezes and restarts nodes. What it starts it also ends, whatever happens
-to the test. Everything that waits has a deadline and polls.
+A `TestCluster` writes its configuration with `respkv cluster --init-only`, starts each node as a separate process, and
+finds leaders through INFO. It can kill, stop, freeze and restart nodes. `running_cluster` cleans up the processes even
+if the test fails. Every wait polls and has a deadline.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ import redis
 from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
 
 POLL_S = 0.03
-START_S = 120.0  # of a machine that does much else at the same time
+START_S = 120.0  # generous, for a heavily loaded machine
 STOP_S = 40.0
 CLUSTER_PORT_OFFSET = 1_000
 PEER_PORT_OFFSET = 10_000
 TLS_PORT_OFFSET = 500
 ROOT = Path(__file__).parents[2]
 
-# Small files, so that a test of a few seconds sees them sealed, trimmed and merged.
+# Segments are small so that even a short test seals, trims and merges them.
 SMALL_FILES = {"JOURNAL_SEGMENT_BYTES": "4mb", "SEGMENT_BYTES": "16mb"}
 
 
 def wait_until(condition: Callable[[], Any], what: str, timeout_s: float = START_S) -> Any:
-    """Polls until `condition()` is true and returns that value; connection errors count as not yet."""
+    """Polls until `condition()` is truthy and returns its value. Connection and server errors are retried."""
     deadline = time.monotonic() + timeout_s
     last: Exception | None = None
     while True:
@@ -51,16 +51,16 @@ def wait_until(condition: Callable[[], Any], what: str, timeout_s: float = START
 
 
 def environment(options: Mapping[str, str]) -> dict[str, str]:
-    """This process's environment with `options` (names without prefix) as the only settings of respkv in it."""
+    """Returns this process's environment with `options` (named without RESPKV_) as its only respkv settings."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("RESPKV_")}
     path = os.pathsep.join(filter(None, [str(ROOT), kept.get("PYTHONPATH")]))
     return kept | {"PYTHONPATH": path} | {f"RESPKV_{name}": value for name, value in options.items()}
 
 
 def free_ports(count: int) -> int:
-    """The first of `count` ports in a row that are free, as are those 1,000 and 10,000 higher, and 500 above each.
+    """Returns the first of `count` consecutive free ports whose cluster, peer and TLS ports are also free.
 
-    They lie below the range from which the system takes the ports of outgoing connections.
+    All of them are below the kernel's ephemeral port range.
     """
     for _ in range(200):
         base = random.randrange(11_000, 21_000)
@@ -82,9 +82,10 @@ def _is_free(port: int) -> bool:
 
 
 class NodeProcess:
-    """One node: its directory, its ports and, while it runs, its process.
+    """One node of a test cluster: its directory, its ports and, while it runs, its process.
 
-    `prefix` goes before its command (to run it somewhere else), `variables` into its environment.
+    `prefix` is prepended to the command line (to run the node through a wrapper). `variables` are added to its
+    environment.
     """
 
     def __init__(
@@ -101,10 +102,10 @@ class NodeProcess:
         self.options = dict(options)
         self.process: subprocess.Popen[bytes] | None = None
 
-    # -- the process
+    # -- process control
 
     def start(self) -> None:
-        """Starts it without waiting until it answers."""
+        """Starts the node without waiting for it to accept connections."""
         assert not self.running
         server = [sys.executable, "-m", "respkv", "server", "--config", str(self.directory / "respkv.toml")]
         server += ["--enable-debug-command", "yes"]
@@ -134,19 +135,19 @@ class NodeProcess:
         self.process.send_signal(number)
 
     def kill(self) -> None:
-        """SIGKILL: nothing is said, nothing is flushed."""
+        """Sends SIGKILL, so the node neither notifies its peers nor flushes its files."""
         if self.process is not None:
             self.process.kill()
             self.process.wait(STOP_S)
 
     def stop(self, timeout_s: float = STOP_S) -> int:
-        """SIGTERM; returns the exit status."""
+        """Sends SIGTERM and returns the exit status."""
         assert self.process is not None
         self.process.terminate()
         return self.process.wait(timeout_s)
 
     def freeze(self) -> None:
-        """SIGSTOP: its sockets stay open and nobody answers."""
+        """Sends SIGSTOP, so the node's sockets stay open but it does not respond."""
         self.signal(signal.SIGSTOP)
 
     def thaw(self) -> None:
@@ -160,24 +161,24 @@ class NodeProcess:
         return self.log_file.read_text(errors="replace")
 
     def memory_bytes(self) -> int:
-        """What the process has in memory but for pages of files."""
+        """Returns the process's resident memory, excluding file-backed pages."""
         fields = Path(f"/proc/{self.pid}/status").read_text().splitlines()
         return next(int(line.split()[1]) * 1024 for line in fields if line.startswith("RssAnon:"))
 
-    # -- as a client
+    # -- client access
 
     def client(self, **options: Any) -> redis.Redis:
-        """A client of the standalone view that fails at once rather than trying again behind the test's back."""
+        """Returns a client for the standalone port. Retries are disabled so that they cannot hide a failure."""
         settings: dict[str, Any] = {"socket_timeout": 20, "protocol": 2, "retry": None} | options
         return redis.Redis(self.host, self.port, **settings)
 
     def connect(self, timeout_s: float = 10.0, *, cluster_view: bool = False) -> socket.socket:
-        """A bare connection."""
+        """Opens a plain socket to the node."""
         port = self.cluster_port if cluster_view else self.port
         return socket.create_connection((self.host, port), timeout_s)
 
     def call(self, *args: str | bytes, timeout_s: float = 5.0) -> Any:
-        """One command on a connection of its own; the reply as it is: bytes, int, None or a list of these."""
+        """Runs one command on a new connection and returns the undecoded reply: bytes, int, None or a list."""
         assert self.running, f"{self.name} ended:\n{self.log()[-3000:]}"
         with Client(Address(self.host, self.port, self.options.get("REQUIREPASS", "")), timeout_s) as client:
             return client.call(*args)
@@ -186,7 +187,7 @@ class NodeProcess:
         return parse_info(self.call("INFO", "everything").decode())
 
     def shards(self) -> dict[int, dict[str, str]]:
-        """INFO raft: shard -> field -> value."""
+        """Returns INFO raft as a mapping of shard -> field -> value."""
         return parse_shards(self.info())
 
     def answers(self) -> bool:
@@ -194,9 +195,9 @@ class NodeProcess:
 
 
 class TestCluster:
-    """Nodes `node-1`, `node-2`, ... with ids n1, n2, ... in one directory."""
+    """A cluster of nodes n1, n2, ... with their data in `node-1`, `node-2`, ... under one directory."""
 
-    __test__ = False  # not for pytest to collect
+    __test__ = False  # stops pytest from collecting this class
 
     def __init__(
         self,
@@ -231,17 +232,17 @@ class TestCluster:
     def running(self) -> list[NodeProcess]:
         return [node for node in self.nodes if node.running]
 
-    # -- life
+    # -- lifecycle
 
     def start(self, timeout_s: float = START_S) -> None:
-        """Starts all nodes that do not run and waits until the cluster serves."""
+        """Starts every stopped node and waits until the cluster is ready."""
         for node in self.nodes:
             if not node.running:
                 node.start()
         self.wait_ready(timeout_s)
 
     def wait_ready(self, timeout_s: float = START_S) -> None:
-        """Every running node answers, and all that hold a shard know the same leader of it."""
+        """Waits until every running node responds and the replicas of each shard agree on its leader."""
         for node in self.running:
             wait_until(node.answers, f"{node.name} answers", timeout_s)
         wait_until(self._has_leaders, "every node knows every leader", timeout_s)
@@ -261,7 +262,7 @@ class TestCluster:
         wait_until(lambda: self.leaders() == preferred, "the preferred replicas lead", timeout_s)
 
     def wait_settled(self, timeout_s: float = 0.75 * START_S) -> None:
-        """Every replica on a running node has applied all that is in the log."""
+        """Waits until every running replica has applied the whole log."""
         try:
             wait_until(self._is_settled, "all replicas have applied the same", timeout_s)
         except AssertionError as error:
@@ -279,7 +280,7 @@ class TestCluster:
         )
 
     def stop(self) -> None:
-        """SIGTERM to all; each must end with status 0."""
+        """Sends SIGTERM to every node and asserts that each exits with status 0."""
         nodes = self.running
         for node in nodes:
             node.signal(signal.SIGTERM)
@@ -288,7 +289,7 @@ class TestCluster:
             assert node.process.wait(STOP_S) == 0, node.log()[-3000:]
 
     def kill_all(self) -> None:
-        """SIGKILL to all before any of them is waited for."""
+        """Sends SIGKILL to every node before waiting for any of them."""
         nodes = self.running
         for node in nodes:
             node.signal(signal.SIGKILL)
@@ -296,10 +297,10 @@ class TestCluster:
             assert node.process is not None
             node.process.wait(STOP_S)
 
-    # -- what it looks like
+    # -- inspection
 
     def leaders(self) -> dict[int, str]:
-        """Shard -> id of the node that says it leads, in the newest term anybody says so."""
+        """Maps each shard to the id of the node that claims leadership in the highest term."""
         found: dict[int, tuple[int, str]] = {}
         for node in self.running:
             for shard, fields in node.shards().items():
@@ -316,7 +317,7 @@ class TestCluster:
         return [node for node in self.running if node is not leader]
 
     def digests(self) -> dict[int, dict[str, str]]:
-        """Shard -> id of each running node that holds it -> its DEBUG DIGEST there."""
+        """Returns the DEBUG DIGEST of every running replica as a mapping of shard -> node id -> digest."""
         found: dict[int, dict[str, str]] = {shard: {} for shard in range(self.shard_count)}
         for node in self.running:
             for shard in node.shards():
@@ -325,13 +326,13 @@ class TestCluster:
         return found
 
     def assert_replicas_equal(self) -> None:
-        """At rest, all replicas hold the same."""
+        """Waits for replication to finish and asserts that all replicas of each shard hold the same data."""
         self.wait_settled()
         for shard, digests in self.digests().items():
             assert len(set(digests.values())) == 1, (shard, digests)
 
     def shard_of(self, key: bytes | str) -> int:
-        """The shard that holds `key`, as CLUSTER SHARDS tells it."""
+        """Returns the shard that owns `key` according to CLUSTER SHARDS."""
         node = self.running[0]
         slot = node.call("CLUSTER", "KEYSLOT", key)
         for number, shard in enumerate(node.call("CLUSTER", "SHARDS")):
@@ -341,7 +342,7 @@ class TestCluster:
         raise AssertionError(f"no shard has slot {slot}")
 
     def keys_of_shard(self, shard: int, count: int, prefix: str = "k") -> list[str]:
-        """`count` keys that live on `shard`."""
+        """Returns `count` keys that belong to `shard`."""
         tags = self._tags()
         return [f"{prefix}{{{tags[shard]}}}{i}" for i in range(count)]
 
@@ -365,8 +366,10 @@ def running_cluster(
     port: int = 0,
     **options: str,
 ) -> Iterator[TestCluster]:
-    """A cluster that serves, or is still to be started; whatever is still running at the end is killed. `options` as in
-    the environment, without the prefix: `CLUSTER_TIMEOUT_MS="1000"`."""
+    """Yields a cluster, started unless `start` is false, and kills its remaining nodes on exit.
+
+    `options` are environment settings without the RESPKV_ prefix, such as `CLUSTER_TIMEOUT_MS="1000"`.
+    """
     cluster = TestCluster(directory, nodes, shards, replicas, port=port, **options)
     try:
         if start:
@@ -379,7 +382,7 @@ def running_cluster(
 
 @contextmanager
 def running_redis(directory: Path, *options: str, port: int = 0) -> Iterator[int]:
-    """A real redis-server to compare with; yields its port."""
+    """Runs a real redis-server for comparison and yields its port."""
     port = port or free_ports(1)
     command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]
     command += ["--dir", str(directory), *options]

@@ -1,9 +1,9 @@
-"""A node for tests of the command line: knows its configuration, answers PING, INFO and CLUSTER, stores nothing.
+"""A stub node for CLI tests. It reads a configuration, replies to PING, INFO and CLUSTER, and stores nothing.
 
-    python fake_node.py CONFIG
+Usage: python fake_node.py CONFIG
 
-With a file DIR/plain its INFO does not say who it is, like Redis's. Each shard is led by its preferred leader, or as
-DIR/../leaders says: a line "<shard> <node>" for each that differs.
+If the file DIR/plain exists, INFO omits the node's identity, as Redis would. Each shard is led by its preferred leader
+unless a line "<shard> <node>" in DIR/../leaders overrides it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Nodes of `raft_world` that can lose what is on their disks, and come back as the real node would."""
+"""Extends `raft_world` with nodes that lose their stored state and rejoin the way a real node does."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ LOSSES = ("journal", "data", "both", "running")
 
 
 class ForgetfulNode(WorldNode):
-    """Loses its journal, its data, or both while it is down, or its data while it runs."""
+    """A simulated node that can lose its journal, its data or both while down, or its data while running."""
 
     def start(self) -> None:
         if not hasattr(self, "repairs"):
-            self.standing = Standing.NEW  # what the journal says, while the node is down
+            self.standing = Standing.NEW  # the voter status in the journal, cached while the node is down
             self.repairs = 0
         if not self.path.exists():
             self._open_journal(Standing.STRANGER if self.saved else Standing.NEW).close()
@@ -41,7 +41,7 @@ class ForgetfulNode(WorldNode):
         self.group.connected = connected_and_introduced  # type: ignore[method-assign]
 
     def _find_gap(self) -> None:
-        """There are no data: as the real node, notices if the journal does not have all of them."""
+        """Handles missing data like a real node: gives up the vote if the journal cannot rebuild the data."""
         journal = self._open_journal(Standing.NEW)
         shard_log = journal.logs[0]
         if shard_log.base_index > 1:
@@ -58,7 +58,7 @@ class ForgetfulNode(WorldNode):
         self.repairs += 1
 
     def send(self, peer: str, message: Any) -> None:
-        if peer in self.world.nodes:  # while the world is being made, not all are there
+        if peer in self.world.nodes:  # some nodes do not exist yet while the world is being built
             super().send(peer, message)
 
     def receive(self, peer: str, message: Any) -> None:
@@ -80,7 +80,7 @@ class ForgetfulNode(WorldNode):
         journal.close()
 
     def lose(self, what: str) -> None:
-        """While the node is down (`running`: while it runs)."""
+        """Destroys the state named by `what` (see `LOSSES`). The node must be down unless `what` is "running"."""
         if what == "running":
             self.history.clear()
             self.saved, self.synced = [], 0
@@ -99,11 +99,11 @@ class ForgetfulNode(WorldNode):
     def impaired(self) -> bool:
         if not self.up:
             return self.standing is not Standing.VOTER
-        return not (self.group.votes and self.group.log.state_durable)  # a crash now would take the vote back
+        return not (self.group.votes and self.group.log.state_durable)  # until then, a crash would revoke its vote
 
 
 class Trouble:
-    """A random story: writes, crashes, partitions, and losses that never impair more than a minority."""
+    """A random scenario of writes, crashes, partitions and disk losses. Losses never impair more than a minority."""
 
     def __init__(self, world: World) -> None:
         self.world = world

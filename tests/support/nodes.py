@@ -1,4 +1,4 @@
-"""Whole nodes on the loop of a test, and a client of theirs that is none: for tests of the turn."""
+"""Runs complete nodes on the test's event loop, with an in-process caller in place of a client connection."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.unit.cluster.test_peers import until
 
 
 class Waiter(Caller):
-    """Keeps its replies; `ended` is set when there is nothing more to come."""
+    """A caller that records its replies and sets `ended` after the last one."""
 
     def __init__(self, size: int = 0) -> None:
         super().__init__(size)
@@ -35,7 +35,7 @@ class Waiter(Caller):
 
 
 def alone(directory: Path, **flags: str) -> Config:
-    """The only node of a cluster of three shards."""
+    """Returns the configuration of a single-node cluster with three shards."""
     own = {"dir": str(directory), "port": str(free_ports(1)), "cluster-shards": "3"}
     return load(environ={}, flags=own | flags)
 

@@ -1,4 +1,4 @@
-"""A shard's leader without Raft, and replicas that follow it: runs commands, and applies at once what they wrote."""
+"""A shard leader without Raft that executes commands and applies their writes at once, and replicas that follow it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ T = 1_700_000_000_000
 
 
 class Leader:
-    """The machine of one replica, with a clock that a test moves. `entries` is the log, which replicas share."""
+    """One replica's state machine with a test-controlled clock. `entries` is the log that all replicas share."""
 
     def __init__(self, path: Path, entries: list[bytes] | None = None) -> None:
         self.path = path
@@ -46,14 +46,14 @@ class Leader:
         self.engine.close()
         self.open()
 
-    # -- as the leader
+    # -- leader role
 
     def run(self, *runs: Any, body: tuple[bytes, ...] = ()) -> Result:
-        """Nothing is applied."""
+        """Executes commands without applying their writes."""
         return self.machine.run(self.machine.stamp_ms(), runs, [memoryview(part) for part in body])
 
     def commit(self, result: Result) -> list[Any]:
-        """Applies what the last run has come to, and returns its replies."""
+        """Logs and applies the result of the last execution, and returns its replies."""
         columns, now_ms = result.changes.batch.columns(), self.machine.stamp_ms()
         self.entries.append(encode_entry(now_ms, [], [written(columns)]))
         self.machine.apply(self.machine.applied + 1, 1, now_ms, columns, result)
@@ -63,14 +63,14 @@ class Leader:
         return self.commit(self.run(*runs, body=body))
 
     def __call__(self, *lines: str) -> list[Any]:
-        """One entry with these commands."""
+        """Executes and applies the commands as one log entry."""
         return self.apply(ops(*lines))
 
     def put(self, key: bytes, value: bytes) -> None:
         self.apply(puts(key, value))
 
     def read(self, args: list[bytes]) -> Any:
-        """Now, or by an entry if that is in doubt."""
+        """Reads locally, or through the log if a local read cannot decide the result."""
         try:
             return self.machine.read(args)
         except InDoubt:
@@ -82,10 +82,10 @@ class Leader:
     def exec(self, watched: list[Watched], *lines: str) -> Any:
         return self.apply(transaction(watched, *lines))[0]
 
-    # -- as one that follows
+    # -- follower role
 
     def follow(self) -> None:
-        """Applies what is in the log and not yet here."""
+        """Applies the log entries that this replica has not applied yet."""
         for command in self.entries[self.machine.applied :]:
             index = self.machine.applied + 1
             if is_entry(command):
@@ -95,7 +95,7 @@ class Leader:
                 legacy.apply(self.machine, index, 1, command[1:])
 
     def digest(self) -> Digest:
-        """What everybody finds here now."""
+        """Returns the digest of the keys that are visible at the current time."""
         self.machine.db.now_ms = self.machine.stamp_ms()
         slices = digest(self.machine.db)
         while True:
@@ -115,7 +115,7 @@ def puts(key: bytes, value: bytes) -> Puts:
 
 
 def old_entry(*runs: Any, now_ms: int = T) -> bytes:
-    """As version 0.1.0 has written them: see `respkv.shard.state.legacy`."""
+    """Encodes a log entry in the format of version 0.1.0 (see `respkv.shard.state.legacy`)."""
     return b"\0" + msgspec.msgpack.encode((now_ms, 1, [("n2", 7, 0, 0)], runs))
 
 
@@ -124,12 +124,12 @@ def transaction(watched: list[Watched], *lines: str) -> Ops:
 
 
 def watched(keys: tuple[bytes, ...], reply: Any) -> list[Watched]:
-    """What EXEC brings along of the reply to `WATCH_OP`."""
+    """Converts the reply to `WATCH_OP` into the watch list that EXEC carries."""
     return [Watched(key, *reply[2 * i : 2 * i + 2]) for i, key in enumerate(keys)]
 
 
 def damage(cask: Bitcask, value: bytes) -> None:
-    """Changes a byte of `value`, wherever it lies."""
+    """Corrupts one byte of `value` in every data file that contains it."""
     for file in cask.files:
         data = bytearray(file.path.read_bytes())
         if (at := data.find(value)) >= 0:

@@ -1,4 +1,4 @@
-"""Commands on a shard of one replica without Raft: what the tests of commands and keyspace stand on."""
+"""Runs commands on a single-replica shard without Raft. The command and keyspace tests build on this."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NOW_MS = 1_700_000_000_000
 
 @contextmanager
 def writing(db: Db) -> Iterator[None]:
-    """Applies what is written meanwhile."""
+    """Applies the writes made inside the `with` block as one batch."""
     db.begin()
     try:
         yield
@@ -31,7 +31,7 @@ def writing(db: Db) -> Iterator[None]:
 
 
 class OneShard:
-    """A `Db` over a real Bitcask directory, with a clock that stands at `NOW_MS` until a test moves it."""
+    """A `Db` over a real Bitcask directory. Its clock stays at `NOW_MS` until a test changes it."""
 
     def __init__(self, directory: Path) -> None:
         self.engine = Bitcask(directory, **LAYOUT, segment_bytes=8 << 20, cache_bytes=100_000)
@@ -56,6 +56,6 @@ class OneShard:
         return writing(self.db)
 
     def put_other_type(self, key: bytes, expire_ms: int = 0) -> None:
-        """A key that is no string."""
+        """Stores a list at `key`, for tests that need a value that is not a string."""
         with self.batch():
             self.db.set_collection(ListValue, key, [b"x"], expire_ms)

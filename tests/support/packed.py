@@ -1,6 +1,6 @@
-"""Writes what Redis's versions before and after ours write for small collections: see `respkv.keyspace.rdb.packed`.
+"""Builds the compact RDB encodings of small collections that older and newer Redis versions write.
 
-`tests/compat/test_transfer.py` has a real redis-server read all of it.
+`respkv.keyspace.rdb.packed` decodes them. `tests/compat/test_transfer.py` verifies them against a real redis-server.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ _INT_BYTES = (1, 2, 3, 4, 8)
 
 
 def payload(code: int, body: bytes, version: int = 10) -> bytes:
-    """What DUMP answers for a value that is written like this."""
+    """Returns the DUMP payload for a value with RDB type `code` and encoding `body`."""
     head = bytes((code,)) + body + version.to_bytes(2, "little")
     return head + crc64(head).to_bytes(8, "little")
 
 
 def plain(value: bytes) -> bytes:
-    """A string as it is."""
+    """Encodes a length-prefixed, uncompressed string."""
     return encode_length(len(value)) + value
 
 
@@ -69,7 +69,7 @@ def intset(numbers: list[int]) -> bytes:
 
 
 def zipmap(words: list[bytes], unused: int = 0) -> bytes:
-    """Of fields and values in turn; `unused` bytes behind each value."""
+    """Encodes alternating fields and values as a zipmap, with `unused` bytes of padding after each value."""
     found = bytes((min(len(words) // 2, 254),))
     for at, word in enumerate(words):
         length = len(word)
@@ -94,7 +94,7 @@ TEXT_SCORES = b"".join(plain(member) + plain(repr(score).encode()) for member, s
 
 class Form(NamedTuple):
     code: int
-    body: bytes  # behind the code
+    body: bytes  # the bytes after the type code
     type: int
     content: Any
 

@@ -1,12 +1,12 @@
-"""A cluster in one thread: Raft groups, journals and proposers on a virtual clock, network and disk, from a seed.
+"""A deterministic single-threaded cluster: Raft groups, journals and proposers on a virtual clock, network and disk.
 
-Time passes only in `World.run`; what happens next is the earliest event of a heap. A node's turn is that of
-`respkv.node.node`: pump, send, flush the journal, ask for a sync, which ends `sync_s` later. A crash loses what was
-written and not synced, and of the state machine what was applied and not synced.
+Time advances only while the `World` runs, by popping the earliest event from a heap. A node's loop iteration matches a
+real node's: pump, send, flush the journal, and request a sync, which completes `sync_s` later. A crash can lose
+unsynced journal writes and unsynced state machine updates.
 
-Invariants are checked all the time (`World.violations` raises at once): one leader per term; applied entries agree;
-a new leader holds everything committed; while a lease is valid no other leader exists and no replica has applied
-what the lease's holder has not.
+These invariants are checked continuously, and a violation raises `Broken`: each term has at most one leader; replicas
+apply the same entries; a new leader holds every committed entry; and while a lease is valid, no newer leader exists and
+no replica has applied more than the lease holder.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ SEGMENT_BYTES = 1 << 14
 
 
 class VolatileDisk(Disk):
-    """Writes reach the file when they are synced; until then a crash may lose any of them, or tear one."""
+    """A disk that buffers writes until they are synced. A crash may lose or tear any unsynced write."""
 
     def __init__(self) -> None:
         self.pending: dict[int, list[tuple[int, bytes]]] = {}
@@ -65,14 +65,14 @@ class VolatileDisk(Disk):
             super().write(fd, data, offset)
 
     def sync_dir(self, path: Path) -> None:
-        """The names are on the disk at once."""
+        """Does nothing, because directory entries are durable immediately in this model."""
 
     def close(self, fd: int) -> None:
         self.sync(fd)
         super().close(fd)
 
     def crash(self, rng: random.Random) -> None:
-        """Keeps a random part of what was not synced."""
+        """Keeps a random part of the unsynced writes and discards the rest."""
         for fd, writes in self.pending.items():
             for offset, data in writes:
                 kept = rng.choice((0, 0, len(data), rng.randrange(len(data) + 1)))
@@ -81,9 +81,10 @@ class VolatileDisk(Disk):
 
 
 class Recorder:
-    """Stands for the machine: a list of what was applied. `synced` entries of it survive a crash.
+    """A stub state machine that records the keys of the applied writes in `ops`.
 
-    What a command writes is a record without a value, whose key is its first argument (of a transaction: each command).
+    Each command writes an empty record whose key is its first argument. A transaction writes one record per queued
+    command.
     """
 
     get_plain = staticmethod(lambda slot, key: False)
@@ -147,7 +148,7 @@ class Recorder:
     def apply_in_slices(
         self, index: int, term: int, now_ms: int, columns: Columns, body: list[memoryview], result: Any = None
     ) -> Slices:
-        """Two slices."""
+        """Applies a large entry after yielding twice."""
         assert sum(map(len, body)) == sum(columns.sizes)
         yield lambda: None
         yield lambda: None
@@ -168,7 +169,7 @@ def _written_by(args: list[bytes]) -> list[bytes]:
 
 
 class _Written:
-    """In the place of `respkv.keyspace.db.Changes` and of their batch."""
+    """A stub for `respkv.keyspace.db.Changes` and its batch."""
 
     def __init__(self, records: list[tuple[bytes, bytes | LongRecord]]) -> None:
         self.batch = self
@@ -185,12 +186,12 @@ class _Written:
 
 
 class Client(Caller):
-    """One waiter with several commands; remembers what it was told."""
+    """A caller that submits several commands and records their replies."""
 
     __slots__ = ("_client", "answers", "ended", "ids", "invoked", "node", "ok", "ok_failed", "seen")
 
     def __init__(self, node: str, ids: list[bytes], client: Client | None = None) -> None:
-        """`client`: another one, of the same connection."""
+        """Creates a caller. Pass an earlier caller as `client` to share its connection."""
         super().__init__(size=10 * len(ids))
         self._client = client or self
         self.node = node
@@ -218,7 +219,7 @@ class Client(Caller):
 
 
 class WorldNode:
-    """A process: everything in it but `path`, `disk` and `saved` is lost in a crash."""
+    """A simulated node process. Only `path`, `disk` and `saved` survive a crash."""
 
     def __init__(self, world: World, name: str) -> None:
         self.world = world
@@ -287,7 +288,7 @@ class WorldNode:
         self.wake()
 
     def pause(self, seconds: float) -> None:
-        """The process stands still; what comes for it waits."""
+        """Freezes the process for `seconds`. Its events are deferred until it resumes."""
         self.paused_until = max(self.paused_until, self.world.now + seconds)
         self.stands = True
         self.world.at(self.paused_until, partial(self._go_on, self.life))
@@ -354,7 +355,7 @@ class WorldNode:
             self.world.after(0.0, lambda: self._turn(life))
 
     def _held(self, life: int, action: Callable[[], None]) -> bool:
-        """Whether `action` is not for now: of an earlier life, or the process stands still (then it comes later)."""
+        """Returns whether to skip `action`: it is dropped after a crash and deferred while the process is paused."""
         if life != self.life:
             return True
         if self.stands:
@@ -396,7 +397,7 @@ class WorldNode:
         self.world.after(TICK_S, lambda: self._tick(life))
 
     def trim(self) -> None:
-        """As the replica's upkeep: syncs the data, then trims the journal to some place behind that."""
+        """Mimics replica maintenance: syncs the data, then trims the journal up to a random applied index."""
         self.synced = len(self.history)
         if self.history:
             self.saved = list(self.history)
@@ -406,7 +407,7 @@ class WorldNode:
         self.journal.release()
 
     def install_from(self, other: WorldNode) -> None:
-        """A snapshot of `other`, arrived in no time."""
+        """Installs a snapshot of `other` instantly."""
         if not other.history or other.history[-1][0] <= self.group.applied:
             return
         self.history[:] = other.history
@@ -421,7 +422,7 @@ class WorldNode:
 
 
 class World:
-    """The cluster, its clock and its network."""
+    """The simulated cluster with its clock and network."""
 
     def __init__(
         self,
@@ -435,7 +436,7 @@ class World:
     ) -> None:
         self.root = root
         self.rng = random.Random(seed)
-        random.seed(seed)  # the library's election timeouts
+        random.seed(seed)  # PySyncObj draws its election timeouts from the global generator
         self.now = 1000.0
         self.timing = timing or Timing()
         self.lease = lease
@@ -477,7 +478,7 @@ class World:
         self.at(self.now + delay, action)
 
     def at(self, time: float, action: Callable[[], None]) -> None:
-        """What is due at the same time happens in the order in which it was asked for."""
+        """Schedules `action`. Actions that are due at the same time run in the order in which they were scheduled."""
         self._count += 1
         heapq.heappush(self._events, (time, self._count, action))
 
@@ -516,7 +517,7 @@ class World:
             return
         payload = encode(message)
         rng = self.rng
-        unreliable = message[0] <= SNAPSHOT_ACK  # more than a link does: Raft must stand it, proposers need not
+        unreliable = message[0] <= SNAPSHOT_ACK  # harsher than a real link: Raft must tolerate this, proposers need not
         for _ in range(1 + (unreliable and rng.random() < self.duplicate)):
             if unreliable and rng.random() < self.drop:
                 continue
@@ -538,7 +539,7 @@ class World:
             receiver.receive(source, decode(payload))
 
     def partition(self, *groups: str, notice: bool = True) -> None:
-        """Only nodes in the same group hear each other; `notice`: the links are known to be broken."""
+        """Lets only nodes in the same group communicate. With `notice`, nodes detect the broken links."""
         for one in self.names:
             for other in self.names:
                 if one < other:
@@ -562,7 +563,7 @@ class World:
         if frozenset((one, other)) not in self.linked_up:
             return
         self.linked_up.discard(frozenset((one, other)))
-        self._link_numbers[frozenset((one, other))] += 1  # what is under way is lost
+        self._link_numbers[frozenset((one, other))] += 1  # drops the messages in flight
         for node, peer in ((self.nodes[one], other), (self.nodes[other], one)):
             if node.up:
                 if node.proposer is not None:
@@ -576,13 +577,13 @@ class World:
             self.nodes[one].group.connected(other)
             self.nodes[other].group.connected(one)
 
-    # -- who is who
+    # -- roles
 
     def leaders_now(self) -> list[WorldNode]:
         return [node for node in self.nodes.values() if node.up and node.group.leader]
 
     def leader(self) -> WorldNode:
-        """Waits for a leader that can be read from, and returns the one of the highest term."""
+        """Waits until a leader can serve reads, and returns the leader with the highest term."""
         self.run_until(lambda: any(node.group.readable for node in self.leaders_now()))
         return max(self.leaders_now(), key=lambda node: node.group.term)
 
@@ -627,7 +628,7 @@ class World:
                 raise Broken(f"leader {node.name} of term {term} lacks the committed entry {index}")
 
     def supply_snapshots(self) -> None:
-        """What the replica's upkeep would do, at once."""
+        """Instantly installs the snapshots that replica maintenance would send to lagging followers."""
         for leader in self.leaders_now():
             for name in list(leader.group.snapshot_wanted):
                 if self.nodes[name].up and self.has_link(leader.name, name):
@@ -648,14 +649,14 @@ class World:
                 raise Broken(f"{node.name} leads while {holder.name} has a lease")
 
     def appends(self) -> Iterator[tuple[str, str, Any]]:
-        """The recorded `APPEND`s that carried entries."""
+        """Returns the recorded `APPEND` messages that carried entries."""
         return (item for item in self.sent if item[2][0] == APPEND and item[2][7])
 
 
 def writes(
     world: World, node: WorldNode, ids: list[bytes], *, plain: bool = False, behind: Client | None = None
 ) -> Client:
-    """A client of `node` (that of `behind`) writes: each id is a command that adds it to the state."""
+    """Submits one write per id through `node`. With `behind`, the writes follow that caller's on its connection."""
     client = Client(node.name, ids, behind)
     proposer = node.proposer
     assert proposer is not None
@@ -670,7 +671,7 @@ def writes(
 
 
 def reads(node: WorldNode, count: int = 1) -> Client:
-    """A client of `node` reads how much was ever applied."""
+    """Submits `count` reads through `node`. Each returns the number of writes applied so far."""
     client = Client(node.name, [b"read"] * count)
     assert node.proposer is not None
     client.pending += 1

@@ -1,4 +1,4 @@
-"""Servers in processes of their own, and a client that shows replies as they are on the wire: for tests of `server`."""
+"""Starts server processes and provides a minimal client that exposes replies as they appear on the wire."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ _MARK = b"<the end>"
 
 
 class Wire:
-    """A connection whose `raw` gives the bytes of a reply, and whose call the reply as hiredis understands it.
+    """A client connection. Calling it returns the reply parsed by hiredis; `raw` returns the reply's bytes.
 
-    A command is words in one string, or a list of arguments.
+    A command is either a space-separated string or a list of arguments.
     """
 
     def __init__(self, port: int) -> None:
@@ -43,7 +43,7 @@ class Wire:
         self.socket.sendall(b"".join(hiredis.pack_command(tuple(args)) for args in arguments))
 
     def raw(self, command: str | Sequence[bytes]) -> bytes:
-        """All bytes that come for `command`. ECHO must be allowed by then."""
+        """Returns the raw reply to `command`. An ECHO marks its end, so the client must be allowed to run ECHO."""
         self.send(command, [b"ECHO", _MARK])
         end = b"$%d\r\n%b\r\n" % (len(_MARK), _MARK)
         found = b""
@@ -52,18 +52,18 @@ class Wire:
         return found.removesuffix(end)
 
     def __call__(self, command: str | Sequence[bytes]) -> object:
-        """The next reply after `command` was sent. Errors are returned, as `hiredis.ReplyError`."""
+        """Sends `command` and returns the next reply. An error is returned as `hiredis.ReplyError`, not raised."""
         self.send(command)
         return self.reply()
 
     def reply(self) -> object:
-        """The next reply or message of those that have come or are to come."""
+        """Waits for and returns the next reply or push message."""
         while (reply := self._reader.gets()) is False:
             self._reader.feed(self._receive())
         return reply
 
     def rest_of_line(self) -> bytes:
-        """The next line of what the server sends, and no byte more."""
+        """Reads exactly one line from the socket, without reading ahead."""
         found = b""
         while not found.endswith(b"\r\n"):
             byte = self.socket.recv(1)
@@ -72,7 +72,7 @@ class Wire:
         return found
 
     def rest(self) -> bytes:
-        """What still comes until the server closes the connection."""
+        """Reads until the server closes the connection."""
         found = b""
         try:
             while data := self.socket.recv(65536):
@@ -89,7 +89,7 @@ class Wire:
 
 
 def free_ports(count: int) -> int:
-    """The first of `count` ports in a row that nobody uses (nor those 1000 and 10000 higher)."""
+    """Returns the first of `count` consecutive free ports whose cluster and peer ports are also free."""
     for _ in range(100):
         first = random.SystemRandom().randrange(11_000, 21_000)
         try:
@@ -105,12 +105,12 @@ def free_ports(count: int) -> int:
 def eventually(holds: Callable[[], object], timeout_s: float = START_S) -> None:
     deadline = time.monotonic() + timeout_s
     while not holds():
-        assert time.monotonic() < deadline, "took too long"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.02)
 
 
 def _answers(process: subprocess.Popen[bytes], port: int) -> bool:
-    assert process.poll() is None, "the server ended at once"
+    assert process.poll() is None, "the server exited during startup"
     try:
         with Wire(port):
             return True
@@ -142,7 +142,7 @@ def _started(commands: list[tuple[list[str], int]], directory: Path) -> Iterator
 
 @contextmanager
 def respkv(directory: Path, *options: str) -> Iterator[int]:
-    """One node with the options given; its port. The cluster view is 1000 higher."""
+    """Runs one node with `options` and yields its standalone port. Its cluster port is 1000 higher."""
     port = free_ports(1)
     command = [sys.executable, "-m", "respkv", "server", "--dir", str(directory / "data"), "--port", str(port)]
     if "--enable-debug-command" not in options:
@@ -154,7 +154,7 @@ def respkv(directory: Path, *options: str) -> Iterator[int]:
 
 @contextmanager
 def respkv_cluster(directory: Path, count: int, *, shards: int, replicas: int) -> Iterator[list[int]]:
-    """The ports of `count` nodes that form a cluster, once each shard is led by the node that should lead it."""
+    """Runs a cluster of `count` nodes and yields their ports once every shard has its preferred leader."""
     first = free_ports(count)
     ports = [first + i for i in range(count)]
     nodes = ",".join(f"n{i + 1}={HOST}:{port}" for i, port in enumerate(ports))
@@ -170,7 +170,7 @@ def respkv_cluster(directory: Path, count: int, *, shards: int, replicas: int) -
 
 
 def _leaders_settled(port: int, leaders: int) -> bool:
-    """Whether the first `leaders` nodes lead, and no other: shard i prefers node i modulo the number of nodes."""
+    """Returns whether exactly the first `leaders` nodes lead shards. Shard i prefers node i modulo the node count."""
     with Wire(port) as wire:
         info = bytes(wire("CLUSTER INFO"))  # type: ignore[call-overload]
         lines = bytes(wire("CLUSTER NODES")).splitlines()  # type: ignore[call-overload]
@@ -180,7 +180,7 @@ def _leaders_settled(port: int, leaders: int) -> bool:
 
 @contextmanager
 def redis(directory: Path, *options: str) -> Iterator[int]:
-    """A real redis-server that keeps nothing; its port."""
+    """Runs a real redis-server without persistence and yields its port."""
     port = free_ports(1)
     command = ["redis-server", "--port", str(port), "--bind", HOST, "--save", "", "--enable-debug-command", "yes"]
     with _started([([*command, *options], port)], directory):

@@ -1,4 +1,4 @@
-"""What tests of groups and proposers share: worlds to make, and what is looked at in them."""
+"""Helpers for the Raft group and proposer tests that create and inspect `raft_world` clusters."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.raft_world import Client, World, WorldNode
 
 
 def worlds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, **defaults: Any) -> Iterator[Callable[..., World]]:
-    """Yields what makes worlds, to be closed when the test is over."""
+    """Yields a factory for worlds and closes them after the test."""
     monkeypatch.setattr(Clock, "now", Clock.now)
     made: list[World] = []
 
@@ -44,14 +44,14 @@ def append(world: World, leader: WorldNode, prev: tuple[int, int], entries: list
 
 
 def outcome(client: Client, token: int = 0) -> str:
-    """ "applied", or the first word of the error, of a command (of a plain put: of the whole batch)."""
+    """Returns "applied" or the error code of one command. Plain puts have a single outcome for the whole batch."""
     assert client.ended == 1
     value = client.answers.get(token) if client.answers else client.ok_failed
     return str(value).split()[0] if isinstance(value, RespError) else "applied"
 
 
 def idle(world: World) -> None:
-    """Nothing is open anywhere."""
+    """Asserts that no node has a read or write in flight."""
     for node in world.nodes.values():
         proposer = node.proposer
         assert proposer is not None
@@ -64,7 +64,7 @@ def idle(world: World) -> None:
 
 
 class AllAbsent:
-    """A database without keys."""
+    """A stub database that contains no keys."""
 
     def has_written(self, key: bytes) -> bool:
         return False

@@ -1,4 +1,4 @@
-"""Numbers are read when they are asked for; events come out as lines for people or as JSON."""
+"""Tests the Prometheus endpoint and the console and JSON log formats."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def _logging_as_before() -> Iterator[None]:
     structlog.reset_defaults()
 
 
-def test_the_endpoint_reads_numbers_when_it_is_asked(unused_port: int) -> None:
+def test_metrics_are_read_at_scrape_time(unused_port: int) -> None:
     counts = {"commands": 5, ("0",): 7}
     metrics = Metrics()
     metrics.register("commands_total", "Commands.", lambda: counts["commands"], kind="counter")
@@ -57,13 +57,13 @@ def test_the_endpoint_reads_numbers_when_it_is_asked(unused_port: int) -> None:
     assert "respkv_fsync_seconds_count 2.0" in lines
 
 
-def test_a_histogram_puts_a_bound_below_itself() -> None:
+def test_histogram_upper_bounds_are_inclusive() -> None:
     histogram = Histogram()
     histogram.observe(BOUNDS_SECONDS[3])
     assert [count for _, count in histogram.buckets()[:5]] == [0.0, 0.0, 0.0, 1.0, 1.0]
 
 
-def test_json_lines_hold_the_bound_values_also_of_libraries(tmp_path: Path) -> None:
+def test_json_logs_include_bound_values_and_library_messages(tmp_path: Path) -> None:
     file = tmp_path / "log"
     log.setup("info", "json", file)
     log.get_logger(shard=2).info("leader_elected", term=7)
@@ -73,7 +73,7 @@ def test_json_lines_hold_the_bound_values_also_of_libraries(tmp_path: Path) -> N
     assert (theirs["event"], theirs["logger"], theirs["level"]) == ("says this", "library", "warning")
 
 
-def test_the_level_can_be_changed_for_loggers_that_exist(tmp_path: Path) -> None:
+def test_a_level_change_applies_to_existing_loggers(tmp_path: Path) -> None:
     file = tmp_path / "log"
     log.setup("warning", "console", file)
     logger = log.get_logger()
@@ -98,7 +98,9 @@ def test_text_from_clients_cannot_control_a_terminal_or_forge_a_line(tmp_path: P
     assert traceback == r"ValueError: c\x1b[2J"
 
 
-def test_a_log_file_that_cannot_be_opened_anew_harms_nobody(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_logging_falls_back_to_stderr_while_the_log_file_cannot_be_reopened(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     file = tmp_path / "logs" / "log"
     file.parent.mkdir()
     log.setup("info", "json", file)
@@ -112,19 +114,19 @@ def test_a_log_file_that_cannot_be_opened_anew_harms_nobody(tmp_path: Path, caps
 
 
 def events() -> Iterator[tuple[str, object]]:
-    """Where respkv logs, and under which name; of what is no literal the source."""
+    """Yields the location and event name of every log call in respkv, or the source text of a non-literal name."""
     levels = {"debug", "info", "warning", "error", "exception", "critical"}
     for file in Path(respkv.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(file.read_bytes())):
             match node:
                 case ast.Call(func=ast.Attribute(value=ast.Name("log"), attr=level), args=args) if level in levels:
-                    for event in args:  # only values by name may come behind the first
+                    for event in args:  # arguments after the event name must be keywords
                         for name in (event.body, event.orelse) if isinstance(event, ast.IfExp) else (event,):
                             shown = name.value if isinstance(name, ast.Constant) else ast.unparse(name)
                             yield f"{file.name}:{node.lineno}", shown
 
 
-def test_every_event_is_named_in_lower_case_with_underscores() -> None:
+def test_every_event_name_is_snake_case() -> None:
     found = list(events())
     wrong = [(place, name) for place, name in found if not re.fullmatch("[a-z]+(_[a-z]+)*", str(name))]
     assert wrong == []

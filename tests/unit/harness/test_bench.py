@@ -1,4 +1,4 @@
-"""The benchmark's own arithmetic: what is sent for a template, and what becomes of the samples."""
+"""Tests the benchmark harness: planning, statistics, the result table and CPU accounting."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def results_of(*names: str) -> Results:
 # ---- benchmark plan ----
 
 
-def test_commands_are_names_or_templates_with_each_pipeline() -> None:
+def test_each_command_name_or_template_is_combined_with_each_pipeline_depth() -> None:
     assert choose_cells("incr, GETRANGE %k 0 3", "1,16") == [
         Cell("incr", COMMANDS["incr"], 1),
         Cell("incr", COMMANDS["incr"], 16),
@@ -42,12 +42,12 @@ def test_commands_are_names_or_templates_with_each_pipeline() -> None:
     ("commands", "pipelines", "message"),
     [("sett", "1", "no such command: sett"), ("get", "0", "pipelines"), ("get", "x", "pipelines"), ("", "1", "comma")],
 )
-def test_a_wrong_choice_is_refused(commands: str, pipelines: str, message: str) -> None:
+def test_invalid_commands_and_pipeline_depths_are_rejected(commands: str, pipelines: str, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         choose_cells(commands, pipelines)
 
 
-def test_every_second_round_goes_back_through_the_rows() -> None:
+def test_every_second_round_runs_the_rows_in_reverse_order() -> None:
     rows = results_of("a", "b").rows
     assert [(turn.rows[0].name, *turn.rounds) for turn in one_by_one(rows, 3)] == [
         ("a", 1), ("b", 1), ("b", 2), ("a", 2), ("a", 3), ("b", 3),
@@ -57,7 +57,7 @@ def test_every_second_round_goes_back_through_the_rows() -> None:
 # ---- results ----
 
 
-def test_ratios_are_taken_within_rounds() -> None:
+def test_ratios_compare_samples_from_the_same_round() -> None:
     results = results_of("ours", "theirs")
     results.samples["ours"] = {GET: {1: sample(50, server_cpu_us=9), 2: sample(300, server_cpu_us=4)}}
     results.samples["theirs"] = {GET: {1: sample(100, server_cpu_us=3), 2: sample(200, server_cpu_us=4), 3: sample(1)}}
@@ -67,7 +67,7 @@ def test_ratios_are_taken_within_rounds() -> None:
     assert results.median("nobody", GET) is None
 
 
-def test_the_table_shows_medians_with_the_least_and_the_most() -> None:
+def test_the_table_shows_median_minimum_and_maximum() -> None:
     results = results_of("ours", "theirs")
     for row, factor in (("ours", 2), ("theirs", 1)):
         rates = {number: sample(1000 * factor * number, server_cpu_us=6 / factor) for number in (1, 2, 3)}
@@ -100,7 +100,7 @@ input()
 
 
 @pytest.mark.skipif(not Path("/proc/self/task").exists(), reason="needs Linux")
-def test_what_a_child_has_used_counts_before_and_after_its_end() -> None:
+def test_cpu_time_includes_running_and_exited_child_processes() -> None:
     command = [sys.executable, "-c", PARENT, CHILD]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as parent:
         assert parent.stdin is not None

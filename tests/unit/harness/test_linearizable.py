@@ -1,4 +1,4 @@
-"""The checker of histories: what it must accept, what it must not, and that it agrees with trying every order."""
+"""Tests the linearizability checker on valid and invalid histories, and against a brute-force search."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.sim.model import Failure
 
 
 def op(text: str, invoked: float, completed: float = FOREVER, reply: Any = None, session: Any = None) -> Operation:
-    """`op("SET k v", 1, 2, "OK")`; without a completion its outcome is unknown."""
+    """Builds an operation, as in `op("SET k v", 1, 2, "OK")`. Without `completed`, its outcome is unknown."""
     operation = Operation(0, tuple(text.encode().split()), invoked, session)
     if completed != FOREVER:
         operation.complete(completed, reply)
@@ -76,7 +76,7 @@ def test_a_linearizable_history_is_accepted(name: str) -> None:
     assert verdict.fine, str(verdict)
 
 
-def test_a_key_that_expires_in_the_far_future_must_be_there() -> None:
+def test_a_missing_key_is_a_violation_when_expiry_is_ruled_out() -> None:
     history = [op("SET k a EX 10000000", 1, 2, "OK"), op("GET k", 3, 4, None)]
     assert check(history).fine
     assert check(history, expiry=False).violations
@@ -84,12 +84,12 @@ def test_a_key_that_expires_in_the_far_future_must_be_there() -> None:
 
 
 @pytest.mark.parametrize("name", BROKEN)
-def test_a_history_that_no_order_explains_is_refused(name: str) -> None:
+def test_a_non_linearizable_history_is_rejected(name: str) -> None:
     verdict = check(BROKEN[name])
     assert len(verdict.violations) == 1
 
 
-def test_an_explanation_names_the_key_the_states_before_and_the_operations_that_matter() -> None:
+def test_a_violation_names_the_key_the_prior_state_and_the_relevant_operations() -> None:
     history = [op("SET k a", 1, 2, "OK"), op("SET other a", 1, 2, "OK")]
     history += [op("GET k", 3 + n, 3.5 + n, b"a") for n in range(50)]
     history += [op("SET k b", 100, 101, "OK"), op("GET k", 100, 102, b"a"), op("GET k", 103, 104, b"a")]
@@ -102,14 +102,14 @@ def test_an_explanation_names_the_key_the_states_before_and_the_operations_that_
     ]
 
 
-def test_a_group_that_needs_too_many_steps_is_undecided_and_never_fine() -> None:
+def test_exceeding_the_step_limit_is_undecided_and_not_a_pass() -> None:
     history = [op(f"SET k {n}", 1, 9, "OK") for n in range(30)] + [op("GET k", 10, 11, b"none of these")]
     verdict = check(history, steps_max=1000)
     assert verdict.undecided == [(b"k",)]
     assert not verdict.fine
 
 
-def test_long_histories_of_many_clients_are_checked_in_little_work() -> None:
+def test_long_concurrent_histories_are_checked_within_the_step_limit() -> None:
     history, log = History(), dict.fromkeys(range(50), b"")
     for n in range(20_000):
         key = n % 50
@@ -121,11 +121,11 @@ def test_long_histories_of_many_clients_are_checked_in_little_work() -> None:
     assert check(history.operations, steps_max=20_000).fine
 
 
-# --- against every order ---
+# --- comparison with brute force ---
 
 
 def every_order(operations: list[Operation]) -> bool:
-    """Wing and Gong's definition, word for word."""
+    """Decides linearizability by trying every order, following Wing and Gong's definition directly."""
     counted = [operation for operation in operations if operation.outcome != "not applied"]
     keys = tuple(sorted({key for operation in counted for key in model.keys_of(operation.args)}))
     must = {operation for operation in counted if operation.outcome == "applied"}
@@ -182,7 +182,7 @@ def histories(draw: st.DrawFn) -> list[Operation]:
 
 @settings(max_examples=1500, deadline=None)
 @given(histories())
-def test_the_checker_agrees_with_trying_every_order(operations: list[Operation]) -> None:
+def test_the_checker_agrees_with_brute_force(operations: list[Operation]) -> None:
     verdict = check(operations)
     assert not verdict.undecided
     assert (not verdict.violations) is every_order(operations)
