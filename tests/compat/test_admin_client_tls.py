@@ -1,4 +1,4 @@
-"""The command line's own client: TLS with certificates as people make them."""
+"""Tests TLS in the CLI's client with certificates created by the `openssl` program."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def openssl(directory: Path, *arguments: str) -> None:
 
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """An authority without key usages, as `openssl req -x509` makes it, and a certificate that it has signed."""
+    """Creates a CA without key usages, as `openssl req -x509` does, and a server certificate signed by it."""
     directory = tmp_path_factory.mktemp("tls")
     (directory / "openssl.cnf").write_text(CONFIG)
     request = ("req", "-config", "openssl.cnf", "-newkey", "rsa:2048", "-nodes")
@@ -44,7 +44,7 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def port(certificates: Path) -> Iterator[int]:
-    """Where a server answers each connection with PONG."""
+    """Runs a TLS server that replies PONG on every connection, and yields its port."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificates / "server.crt", certificates / "server.key")
 
@@ -53,13 +53,13 @@ def port(certificates: Path) -> Iterator[int]:
             try:
                 plain, _ = listener.accept()
             except OSError:
-                return  # closed
+                return  # the listener was closed
             try:
                 with context.wrap_socket(plain, server_side=True) as guest:
                     guest.recv(100)
                     guest.sendall(b"+PONG\r\n")
             except OSError:
-                plain.close()  # it did not like the certificate
+                plain.close()  # the client rejected the certificate
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         thread = threading.Thread(target=serve, args=(listener,))
@@ -71,7 +71,7 @@ def port(certificates: Path) -> Iterator[int]:
 
 @pytest.fixture
 def strict(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Contexts as Python 3.13 and later make them."""
+    """Enables strict X.509 verification, the default since Python 3.13."""
     make = ssl.create_default_context
 
     def make_strict() -> ssl.SSLContext:
@@ -83,7 +83,7 @@ def strict(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("strict")
-def test_an_authority_without_key_usages_is_one(certificates: Path, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_ca_without_key_usages_is_accepted(certificates: Path, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SSL_CERT_FILE", str(certificates / "ca.crt"))
     with Client(Address.parse(f"rediss://localhost:{port}")) as client:
         assert client.call("PING") == b"PONG"
@@ -91,7 +91,7 @@ def test_an_authority_without_key_usages_is_one(certificates: Path, port: int, m
 
 @pytest.mark.usefixtures("strict")
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1"])
-def test_a_strange_authority_or_name_is_refused(
+def test_an_unknown_ca_or_wrong_host_name_is_rejected(
     host: str, certificates: Path, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if host != "localhost":

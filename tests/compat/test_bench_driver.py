@@ -12,7 +12,7 @@ from tests.bench.driver import Driver, DriverError, Load, Sample, find_driver
 
 
 class Listener(socketserver.ThreadingTCPServer):
-    """Answers every command with `answer`, and keeps it."""
+    """A stub server that records every command and replies with `answer`."""
 
     daemon_threads = True
 
@@ -53,7 +53,7 @@ def send(driver: Driver, answer: bytes, load: Load) -> tuple[Sample, list[list[s
     return found, listener.commands
 
 
-def test_marks_become_keys_and_values(driver: Driver) -> None:
+def test_placeholders_expand_to_keys_and_values(driver: Driver) -> None:
     load = Load("X {%n}:a %n%v 'two words' 5%", 2, connections=1, first=7, value_bytes=3, seconds=0, requests=2)
     _, commands = send(driver, b"+OK\r\n", load)
     value = commands[0][2][-3:]
@@ -64,7 +64,7 @@ def test_marks_become_keys_and_values(driver: Driver) -> None:
     assert value.isalpha()
 
 
-def test_random_keys_lie_in_the_keyspace(driver: Driver) -> None:
+def test_random_keys_stay_within_the_keyspace(driver: Driver) -> None:
     _, commands = send(driver, b"$1\r\nx\r\n", Load("GET %k", 10, connections=2, keyspace=3, seconds=0, requests=100))
     assert {key for _, key in commands} == {f"key:{number:012d}" for number in range(3)}
 
@@ -78,7 +78,7 @@ def test_random_keys_lie_in_the_keyspace(driver: Driver) -> None:
         (b"-ERR no\r\n", "errors"),
     ],
 )
-def test_commands_that_found_nothing_are_counted(driver: Driver, answer: bytes, figure: str) -> None:
+def test_misses_and_errors_are_counted(driver: Driver, answer: bytes, figure: str) -> None:
     load = Load("GET %k", 5, connections=1, seconds=0, requests=20, wait_replicas=1)
     found, commands = send(driver, answer, load)
     assert getattr(found, figure) == found.commands == 20

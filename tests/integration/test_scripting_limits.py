@@ -1,4 +1,4 @@
-"""No script hangs or crashes its node: memory limit, uninterruptible loops, and object lifetimes in lupa."""
+"""Tests that no script hangs or crashes a node: the memory limit, uninterruptible loops and lupa object lifetimes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ COMMANDS: dict[bytes, Any] = {
 
 
 class Host:
-    """Answers `COMMANDS`, and kills the script after `checks` polls."""
+    """A stub script host that replies from `COMMANDS` and kills the script after `checks` polls."""
 
     def __init__(self, checks: float = float("inf")) -> None:
         self._checks = checks
@@ -55,7 +55,7 @@ def run(engine: Engine, script: str, *args: bytes, checks: float = float("inf"))
 
 @pytest.fixture
 def engine() -> Iterator[Engine]:
-    """An engine with a small limit, which must still work after the test."""
+    """Yields a Lua engine with a small memory limit, and asserts that it still works after the test."""
     faulthandler.dump_traceback_later(HANG_S, exit=True, file=2)  # a deadlock in lupa holds the GIL
     engine = Engine(time.perf_counter, LIMIT_BYTES)
     yield engine
@@ -101,8 +101,8 @@ def test_exceeding_the_memory_limit_is_a_script_error(engine: Engine, case: str)
         "tables",
     ],
 )
-def test_a_call_with_almost_no_memory_left_ends(engine: Engine, call: str) -> None:
-    """Allocates, in few instructions, up to each distance from the limit and from the allocator's ceiling."""
+def test_a_call_with_almost_no_memory_left_terminates(engine: Engine, call: str) -> None:
+    """Fills the heap to several distances from the memory limit and from the allocator's hard limit, then calls."""
     script = f"""
         local tables = {{}}
         for i = 1, 90 do tables[i] = {{}} end

@@ -1,4 +1,4 @@
-"""Scripts on a real node: what they call and answer, what they leave, and what is left when the server ends them."""
+"""Tests Lua scripts on real nodes: calls, replies, side effects, and rollback when a script is killed."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ OTHER_SLOT, NOT_LOCAL = "keys that do not hash to the same slot", "non local key
     (["FCALL", "two", 1, "a"], OTHER_SLOT),
     (["FCALL", "alone", 0], "'no-cluster' flag is set"),
 ])  # fmt: skip
-def test_scripts_keep_the_rules_of_redis_cluster_in_its_view(
+def test_scripts_follow_redis_cluster_rules_on_the_cluster_port(
     node: NodeProcess, client: redis.Redis, command: list[Any], outcome: str
 ) -> None:
     client.function_load(
@@ -73,11 +73,11 @@ def test_scripts_keep_the_rules_of_redis_cluster_in_its_view(
         except redis.ResponseError as error:
             answer = str(error)
     assert outcome in answer
-    client.execute_command(*command)  # the standalone view has other rules
+    client.execute_command(*command)  # the standalone port does not enforce these rules
 
 
 @pytest.mark.parametrize(("keys", "args"), [(1, 999), (1, 1000), (0, 8000), (9000, 0), (3, 100_000)])
-def test_a_script_gets_as_many_keys_and_arguments_as_there_are(client: redis.Redis, keys: int, args: int) -> None:
+def test_a_script_receives_any_number_of_keys_and_arguments(client: redis.Redis, keys: int, args: int) -> None:
     words = list(range(keys + args))
     script = "return {#KEYS, #ARGV, KEYS[#KEYS] or '', ARGV[1] or '', ARGV[#ARGV] or ''}"
     ends = [str(word).encode() for word in (*words[:keys][-1:], *words[keys:][:1], *words[keys:][-1:])]
@@ -86,7 +86,7 @@ def test_a_script_gets_as_many_keys_and_arguments_as_there_are(client: redis.Red
     assert [word for word in found[2:] if word] == ends
 
 
-def test_a_script_calls_commands_on_one_state(client: redis.Redis) -> None:
+def test_a_script_sees_its_own_writes(client: redis.Redis) -> None:
     script = """
         local before = redis.call('GET', KEYS[1])
         redis.call('SET', KEYS[1], ARGV[1])
@@ -110,20 +110,20 @@ def test_a_script_calls_commands_on_one_state(client: redis.Redis) -> None:
         ("return (", "Error compiling script"),
     ],
 )
-def test_errors_are_those_of_redis(client: redis.Redis, script: str, error: str) -> None:
+def test_script_errors_match_redis(client: redis.Redis, script: str, error: str) -> None:
     with pytest.raises(redis.ResponseError, match=error):
         client.eval(script, 0)
 
 
 def killed(client: redis.Redis, run: Callable[[], Any]) -> Any:
-    """What `run`, which runs a script that does not end, gets once that is killed."""
+    """Calls `run`, which starts an endless script, then kills the script and returns the result of `run`."""
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(run)
         wait_until(lambda: not refuses(client, "SCRIPT", "KILL"), "a script that runs")
         return waiting.result(10)
 
 
-def test_a_script_that_fails_keeps_its_writes_and_one_that_is_killed_leaves_nothing(client: redis.Redis) -> None:
+def test_a_failed_script_keeps_its_writes_and_a_killed_script_is_rolled_back(client: redis.Redis) -> None:
     with pytest.raises(redis.ResponseError, match="boom"):
         client.eval("redis.call('SET', 'kept', 1) error('boom')", 0)
     pipeline = client.pipeline(transaction=False)
@@ -134,7 +134,7 @@ def test_a_script_that_fails_keeps_its_writes_and_one_that_is_killed_leaves_noth
     assert client.mget("kept", "gone", "first", "last") == [b"1", None, b"1", b"1"]
 
 
-def test_texts_are_known_until_script_flush(client: redis.Redis) -> None:
+def test_scripts_stay_cached_until_script_flush(client: redis.Redis) -> None:
     sha = client.script_load("return 'loaded'")
     client.flushall()
     assert client.script_exists(sha, "f" * 40) == [True, False]
@@ -144,14 +144,14 @@ def test_texts_are_known_until_script_flush(client: redis.Redis) -> None:
         client.evalsha(sha, 0)
 
 
-def test_scripts_that_only_read_write_nothing(client: redis.Redis) -> None:
+def test_eval_ro_rejects_writes(client: redis.Redis) -> None:
     client.set("a", "x")
     assert client.eval_ro("return redis.call('GET', KEYS[1])", 1, "a") == b"x"
     with pytest.raises(redis.ResponseError, match="Write commands are not allowed from read-only scripts"):
         client.eval_ro("return redis.call('SET', KEYS[1], 1)", 1, "a")
 
 
-def test_a_lock_of_redis_py_is_held_by_one(client: redis.Redis) -> None:
+def test_a_redis_py_lock_is_exclusive(client: redis.Redis) -> None:
     lock = client.lock("lock", timeout=10)
     assert lock.acquire()
     assert not client.lock("lock", timeout=10, blocking_timeout=0.1).acquire()
@@ -160,7 +160,7 @@ def test_a_lock_of_redis_py_is_held_by_one(client: redis.Redis) -> None:
     assert client.lock("lock", timeout=10, blocking_timeout=0.1).acquire()
 
 
-def test_who_may_do_little_gets_no_more_by_a_script(client: redis.Redis) -> None:
+def test_acl_rules_apply_inside_scripts(client: redis.Redis) -> None:
     rules = ["on", ">p", "~a*", "+eval", "+eval_ro", "+get", "+multi", "+exec"]
     client.execute_command("ACL", "SETUSER", "limited", *rules)
     options = client.connection_pool.connection_kwargs
@@ -179,21 +179,21 @@ def test_who_may_do_little_gets_no_more_by_a_script(client: redis.Redis) -> None
     assert client.acl_log()[0]["context"] == "lua"
 
 
-def test_scripts_are_told_the_version_that_info_tells(client: redis.Redis) -> None:
+def test_scripts_see_the_same_redis_version_as_info(client: redis.Redis) -> None:
     version = client.info("server")["redis_version"]
     major, minor, patch = map(int, version.split("."))
     told = client.eval("return {redis.REDIS_VERSION, redis.REDIS_VERSION_NUM}", 0)
     assert told == [version.encode(), major * 65536 + minor * 256 + patch]
 
 
-def test_script_show_tells_the_text_of_a_script(client: redis.Redis) -> None:
+def test_script_show_returns_the_source(client: redis.Redis) -> None:
     sha = client.script_load("return 'shown'")
     assert client.execute_command("SCRIPT", "SHOW", sha.upper()) == b"return 'shown'"
     with pytest.raises(redis.exceptions.NoScriptError):
         client.execute_command("SCRIPT", "SHOW", "0" * 40)
 
 
-def test_what_a_script_publishes_leaves_with_what_it_writes(client: redis.Redis) -> None:
+def test_a_script_publishes_only_if_its_writes_commit(client: redis.Redis) -> None:
     listener = client.pubsub()
     listener.subscribe("news")
     assert listener.get_message(timeout=5)["type"] == "subscribe"
@@ -204,7 +204,7 @@ def test_what_a_script_publishes_leaves_with_what_it_writes(client: redis.Redis)
     assert [listener.get_message(timeout=5)["data"] for _ in range(2)] == [b"true", b"last"]
 
 
-def test_a_script_wakes_who_waits(client: redis.Redis) -> None:
+def test_a_script_wakes_blocked_clients(client: redis.Redis) -> None:
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(client.blpop, ["line"], 10)
         wait_until(lambda: int(client.info("clients")["blocked_clients"]) == 1, "a blocked client")
@@ -213,7 +213,7 @@ def test_a_script_wakes_who_waits(client: redis.Redis) -> None:
     assert client.lrange("line", 0, -1) == [b"y"]
 
 
-def test_a_full_memory_refuses_the_first_write_of_a_script(client: redis.Redis) -> None:
+def test_maxmemory_rejects_only_the_first_write_of_a_script(client: redis.Redis) -> None:
     client.set("full", "1")
     client.config_set("maxmemory", 1)
     try:
@@ -237,7 +237,7 @@ def refuses(client: redis.Redis, *args: Any) -> bool:
 
 
 class Shard:
-    """The machine of one, which applies at once what a command has written."""
+    """A shard's state machine that applies writes immediately and kills a script after half a second."""
 
     def __init__(self, path: Path) -> None:
         self.machine = Machine(Bitcask(path, **LAYOUT))
@@ -262,7 +262,7 @@ def shard(tmp_path: Path) -> Iterator[Shard]:
     shard.machine.engine.close()
 
 
-def test_texts_that_were_not_used_for_long_make_room(shard: Shard, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_scripts_are_evicted_from_a_full_script_cache(shard: Shard, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("respkv.shard.state.scripts.TEXTS_BYTES_MAX", 2000)
     names = [shard(b"SCRIPT", b"LOAD", b"return '%09d'" % number) for number in range(40)]
     known = shard(b"SCRIPT", b"EXISTS", *names)
@@ -278,7 +278,7 @@ def test_many_slow_scripts_in_one_pipeline_are_run_in_order(client: redis.Redis)
     assert pipeline.execute() == list(range(1, 21))
 
 
-# What must end with an error, or well, and leave the server as it was.
+# Each of these scripts must either finish or fail with an error, and must leave the server working.
 MALICE = {
     "loop": "while true do end",
     "loop behind pcall": "while true do pcall(function() while true do end end) end",
@@ -344,7 +344,7 @@ MALICE = {
 
 
 @pytest.mark.parametrize("title", MALICE)
-def test_a_script_that_goes_wrong_harms_nobody(shard: Shard, title: str) -> None:
+def test_a_misbehaving_script_leaves_the_shard_working(shard: Shard, title: str) -> None:
     shard(b"SET", b"kept", b"1")
     with contextlib.suppress(EndedCommand):
         shard(b"EVAL", MALICE[title].encode(), b"0")
@@ -352,7 +352,7 @@ def test_a_script_that_goes_wrong_harms_nobody(shard: Shard, title: str) -> None
     assert shard(b"EVAL", after, b"0") == [b"2", b"table"]
 
 
-def test_a_process_that_hangs_in_a_script_ends(tmp_path: Path) -> None:
+def test_the_watchdog_exits_a_process_stuck_in_a_script(tmp_path: Path) -> None:
     program = """
 from types import SimpleNamespace
 from respkv.scripting import watchdog
@@ -365,10 +365,10 @@ engine.run(slow, b"slow", (), (), SimpleNamespace(check=lambda: None))
     assert subprocess.run([sys.executable, "-c", program], cwd=ROOT, timeout=60, check=False).returncode == EXIT_STATUS
 
 
-def test_a_node_stops_in_order_while_a_script_runs(tmp_path: Path) -> None:
+def test_a_node_shuts_down_cleanly_while_a_script_runs(tmp_path: Path) -> None:
     with running_cluster(tmp_path, nodes=1, shards=1) as cluster, ThreadPoolExecutor() as pool:
         node = cluster.nodes[0]
-        node.client().script_load("return 1")  # which is read from a file after a restart
+        node.client().script_load("return 1")  # after the restart, the script cache is read from disk
         node.stop()
         node.start()
         wait_until(node.answers, "the node")
@@ -382,14 +382,14 @@ def test_a_node_stops_in_order_while_a_script_runs(tmp_path: Path) -> None:
         assert node.client().get("a") is None
 
 
-def test_scripts_can_be_switched_off(tmp_path: Path) -> None:
+def test_scripts_can_be_disabled(tmp_path: Path) -> None:
     with respkv(tmp_path, "--enable-scripts", "no") as port, Wire(port) as wire:
         for name in ("EVAL", "EVALSHA", "EVAL_RO", "FCALL", "SCRIPT", "FUNCTION"):
             assert str(wire(f"{name} x 0")).startswith(f"ERR unknown command '{name}'")
         assert wire("PING") == b"PONG"
 
 
-def test_users_can_be_kept_from_scripts_or_from_new_ones(client: redis.Redis) -> None:
+def test_acl_can_deny_all_scripts_or_only_new_ones(client: redis.Redis) -> None:
     sha = client.script_load("return 1")
     options = client.connection_pool.connection_kwargs
     no_new_ones = ["-eval", "-eval_ro", "-script", "-function"]
@@ -405,7 +405,7 @@ def test_users_can_be_kept_from_scripts_or_from_new_ones(client: redis.Redis) ->
                     user.execute_command(*command)
 
 
-def test_scripts_and_functions_outlast_their_leader(tmp_path: Path) -> None:
+def test_scripts_and_functions_survive_a_failover(tmp_path: Path) -> None:
     with running_cluster(tmp_path, nodes=3, shards=1) as cluster:
         first = cluster.leader(0)
         other = next(node for node in cluster.nodes if node is not first)
@@ -427,7 +427,7 @@ def test_scripts_and_functions_outlast_their_leader(tmp_path: Path) -> None:
         cluster.assert_replicas_equal()
 
 
-def test_a_script_reaches_no_key_of_the_servers_own_and_of_other_shards(tmp_path: Path) -> None:
+def test_a_script_cannot_access_internal_keys_or_other_shards(tmp_path: Path) -> None:
     with running_cluster(tmp_path, nodes=1, shards=3) as cluster:
         client = cluster.nodes[0].client()
         script = "return redis.call('SET', ARGV[1], 'x')"
@@ -443,7 +443,7 @@ def test_a_script_reaches_no_key_of_the_servers_own_and_of_other_shards(tmp_path
         assert replies.count(b"OK") == client.dbsize() == client.exists(*range(30)) == 30 - refused
 
 
-def test_a_script_exists_if_any_key_can_be_used_with_it(tmp_path: Path) -> None:
+def test_a_script_cached_on_one_shard_becomes_available_on_all_shards(tmp_path: Path) -> None:
     with running_cluster(tmp_path, nodes=1, shards=3) as cluster:
         client = cluster.nodes[0].client()
         keys = [cluster.keys_of_shard(shard, 1)[0] for shard in range(3)]
@@ -455,9 +455,9 @@ def test_a_script_exists_if_any_key_can_be_used_with_it(tmp_path: Path) -> None:
         assert [client.evalsha(sha, 1, key) for key in keys] == [key.encode() for key in keys]
 
 
-def test_every_node_of_the_cluster_view_takes_commands_about_scripts(tmp_path: Path) -> None:
+def test_every_node_accepts_script_management_commands_on_the_cluster_port(tmp_path: Path) -> None:
     with running_cluster(tmp_path, nodes=3, shards=1) as cluster:
-        for node in cluster.nodes:  # of which one leads
+        for node in cluster.nodes:  # the leader and both followers
             client = redis.Redis(node.host, node.cluster_port)
             sha = client.script_load("return 1")
             assert client.script_exists(sha) == [True]
@@ -470,7 +470,7 @@ def test_every_node_of_the_cluster_view_takes_commands_about_scripts(tmp_path: P
             assert client.function_flush()
 
 
-def test_a_script_is_in_the_database_of_its_client_until_it_selects_another(client: redis.Redis) -> None:
+def test_select_in_a_script_does_not_change_the_database_of_the_client(client: redis.Redis) -> None:
     options = client.connection_pool.connection_kwargs
     third = redis.Redis(options["host"], options["port"], db=3)
     third.eval("redis.call('SET', 'where', 3) redis.call('SELECT', 4) redis.call('SET', 'where', 4)", 0)
@@ -478,7 +478,7 @@ def test_a_script_is_in_the_database_of_its_client_until_it_selects_another(clie
     assert third.eval_ro("return redis.call('GET', 'where')", 0) == b"3"
 
 
-def test_who_reads_while_a_script_is_killed_is_not_killed_with_it(shard: Shard) -> None:
+def test_killing_a_script_does_not_kill_a_concurrent_read_only_script(shard: Shard) -> None:
     reader = shard.machine.reader()
     reader.scripts.running = Running(b"", [], [], is_function=False)
     reader.scripts.running.is_killed = True

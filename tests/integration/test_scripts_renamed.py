@@ -1,4 +1,4 @@
-"""`rename-command` applies to scripts, functions and transactions, on the leader and through a follower."""
+"""Tests that `rename-command` applies to scripts, functions and transactions, on a leader and through a follower."""
 
 from __future__ import annotations
 

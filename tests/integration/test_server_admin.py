@@ -1,4 +1,4 @@
-"""CONFIG, INFO, COMMAND, DEBUG and TIME against a running node."""
+"""Tests CONFIG, INFO, COMMAND, DEBUG and TIME on a running node."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ def info(wire: Wire, *sections: str) -> dict[str, str]:
 # --- CONFIG ---
 
 
-def test_config_get_takes_patterns_in_any_case_and_names_each_option_once(wire: Wire) -> None:
+def test_config_get_matches_case_insensitively_and_lists_each_option_once(wire: Wire) -> None:
     found = pairs(wire("CONFIG GET MAXC* maxclients cluster-timeout-* nothing save"))
     assert found == {b"maxclients": b"10000", b"cluster-timeout-ms": b"4000", b"save": b""}
     assert pairs(wire("CONFIG GET MaxClients")) == {b"MaxClients": b"10000"}
     assert len(pairs(wire("CONFIG GET *"))) > 20
 
 
-def test_config_set_takes_effect_at_once_and_all_or_nothing(wire: Wire, port: int) -> None:
+def test_config_set_is_immediate_and_atomic(wire: Wire, port: int) -> None:
     assert wire("CONFIG SET timeout 100 CLUSTER-TIMEOUT-MS 3000") == b"OK"
     assert pairs(wire("CONFIG GET timeout cluster-timeout-ms")) == {b"timeout": b"100", b"cluster-timeout-ms": b"3000"}
     for rest in ("nonsense 1", "port 1", "maxclients none", "timeout 6"):
@@ -66,7 +66,7 @@ def test_config_set_takes_effect_at_once_and_all_or_nothing(wire: Wire, port: in
     assert wire("CONFIG SET maxclients 10000") == b"OK"
 
 
-def test_config_set_says_what_is_wrong(wire: Wire) -> None:
+def test_config_set_errors_name_the_option_and_the_cause(wire: Wire) -> None:
     unknown = "ERR Unknown option or number of arguments for CONFIG SET - 'nonsense'"
     assert error(wire("CONFIG SET nonsense 1")) == unknown
     failed = "ERR CONFIG SET failed (possibly related to argument "
@@ -76,7 +76,7 @@ def test_config_set_says_what_is_wrong(wire: Wire) -> None:
     assert error(wire("CONFIG SET maxclients none")) == failed + f"'maxclients') - {wrong}"
 
 
-def test_config_resetstat(wire: Wire) -> None:
+def test_config_resetstat_clears_the_counters(wire: Wire) -> None:
     wire("GET nothing")
     assert int(info(wire, "stats")["keyspace_misses"]) > 0
     assert wire("CONFIG RESETSTAT") == b"OK"
@@ -86,7 +86,7 @@ def test_config_resetstat(wire: Wire) -> None:
 # --- INFO ---
 
 
-def test_info_has_the_sections_asked_for(wire: Wire) -> None:
+def test_info_returns_the_requested_sections(wire: Wire) -> None:
     def titles(*sections: str) -> list[str]:
         text = bytes(wire(" ".join(["INFO", *sections]))).decode()  # type: ignore[call-overload]
         return [line[2:] for line in text.split("\r\n") if line.startswith("# ")]
@@ -109,7 +109,7 @@ def test_info_is_verbatim_text_with_a_blank_line_between_sections(wire: Wire) ->
     assert b"\r\n\r\n# Keyspace" in wire.raw("INFO cluster keyspace")
 
 
-def test_info_tells_the_view(port: int) -> None:
+def test_info_reports_the_mode_of_the_port(port: int) -> None:
     for door, enabled, mode in ((port, "0", "standalone"), (port + 1000, "1", "cluster")):
         with Wire(door) as wire:
             found = info(wire)
@@ -136,11 +136,11 @@ def test_info_keyspace_counts_live_keys(wire: Wire) -> None:
     time.sleep(0.01)
     keys, expires, ttl = info(wire, "keyspace")["db0"].split(",")
     assert keys == "keys=2"
-    assert expires in ("expires=1", "expires=2")  # until `gone` is removed
+    assert expires in ("expires=1", "expires=2")  # `gone` counts until it is removed
     assert 40_000_000 < int(ttl.removeprefix("avg_ttl=")) <= 100_000_000
 
 
-def test_info_commandstats_counts_every_call_however_it_was_run(wire: Wire) -> None:
+def test_info_commandstats_counts_calls_on_every_route(wire: Wire) -> None:
     wire("CONFIG RESETSTAT")
     for command in ("SET a 1", "SET a 2 EX 100", "GET a", "GET b", "get a", "STRLEN a", "CLIENT ID"):
         wire(command)
@@ -153,13 +153,13 @@ def test_info_commandstats_counts_every_call_however_it_was_run(wire: Wire) -> N
         assert info(wire, "commandstats")["cmdstat_strlen"].startswith("calls=2,")
 
 
-def test_info_commandstats_counts_each_get_of_a_pipeline_once_and_tells_the_time_they_took(wire: Wire) -> None:
+def test_info_commandstats_counts_and_times_pipelined_gets(wire: Wire) -> None:
     wire("SET expires 1 EX 100")
     wire("CONFIG RESETSTAT")
     gets = [f"GET k{number}" for number in range(19)]
-    wire.send(*gets, "GET expires")  # which goes the long way
+    wire.send(*gets, "GET expires")  # a key with a TTL takes the slow path
     assert [wire.reply() for _ in range(20)] == [None] * 19 + [b"1"]
-    time.sleep(0.05)  # until a sample is wanted
+    time.sleep(0.05)  # waits until the next timing sample is due
     for _ in range(3):
         wire.send("SET {other}key 1", *gets)
         assert [wire.reply() for _ in range(20)] == [b"OK"] + [None] * 19
@@ -169,7 +169,7 @@ def test_info_commandstats_counts_each_get_of_a_pipeline_once_and_tells_the_time
     assert (stats["keyspace_hits"], stats["keyspace_misses"]) == ("1", "76")
 
 
-def test_info_commandstats_tells_what_was_refused_from_what_failed(wire: Wire) -> None:
+def test_info_commandstats_distinguishes_rejected_from_failed_calls(wire: Wire) -> None:
     wire("CONFIG RESETSTAT")
     for command in ("SET k word", "INCR k", "INCR k", "STRLEN", "STRLEN k", "SELECT a", "NONSENSE"):
         wire(command)
@@ -181,7 +181,7 @@ def test_info_commandstats_tells_what_was_refused_from_what_failed(wire: Wire) -
     assert info(wire, "errorstats") == {"errorstat_ERR": "count=5"}
 
 
-def test_info_latencystats_shows_the_percentiles_that_are_wanted(wire: Wire) -> None:
+def test_info_latencystats_shows_the_configured_percentiles(wire: Wire) -> None:
     wire("CONFIG RESETSTAT")
     for command in ("SET k v", "GET k", "INCR n"):
         wire(command)
@@ -196,7 +196,7 @@ def test_info_latencystats_shows_the_percentiles_that_are_wanted(wire: Wire) -> 
     assert wire([b"CONFIG", b"SET", b"latency-tracking-info-percentiles", b"50 99 99.9"]) == b"OK"
 
 
-def test_info_counts_hits_and_misses_however_a_key_was_read(wire: Wire) -> None:
+def test_info_counts_keyspace_hits_and_misses_for_every_read_route(wire: Wire) -> None:
     wire("MSET a 1 b 2")
     wire("SET c 3 EX 100")
     wire("CONFIG RESETSTAT")
@@ -206,13 +206,13 @@ def test_info_counts_hits_and_misses_however_a_key_was_read(wire: Wire) -> None:
     assert (stats["keyspace_hits"], stats["keyspace_misses"]) == ("6", "3")
 
 
-def test_resetstat_begins_anew_with_bytes_however_long_ago_they_came(wire: Wire) -> None:
+def test_resetstat_clears_the_network_byte_counters(wire: Wire) -> None:
     wire([b"SET", b"k", b"v" * 1_000_000])
     wire("CONFIG RESETSTAT")
     assert int(info(wire, "stats")["total_net_input_bytes"]) < 10_000
 
 
-def test_info_tells_how_many_bytes_went_to_and_came_from_clients(wire: Wire, port: int) -> None:
+def test_info_counts_client_network_bytes(wire: Wire, port: int) -> None:
     def total() -> tuple[int, int]:
         stats = info(wire, "stats")
         return int(stats["total_net_input_bytes"]), int(stats["total_net_output_bytes"])
@@ -224,7 +224,7 @@ def test_info_tells_how_many_bytes_went_to_and_came_from_clients(wire: Wire, por
     eventually(lambda: all(new - old > 50_000 for new, old in zip(total(), before, strict=True)))
 
 
-def test_info_counts_what_is_read_from_and_written_to_sockets_and_not_commands(wire: Wire) -> None:
+def test_info_counts_socket_reads_and_writes_separately_from_commands(wire: Wire) -> None:
     def counted() -> tuple[int, ...]:
         stats = info(wire, "stats")
         return tuple(int(stats[f"total_{what}_processed"]) for what in ("reads", "writes", "commands"))
@@ -244,7 +244,7 @@ def test_info_counts_what_is_read_from_and_written_to_sockets_and_not_commands(w
     assert 2 <= writes < 100
 
 
-def test_info_tells_how_much_is_left_of_what_has_expired_and_whether_a_removal_is_enough(wire: Wire) -> None:
+def test_info_reports_stale_keys_and_active_expiry_statistics(wire: Wire) -> None:
     wire("DEBUG SET-ACTIVE-EXPIRE 0")
     for number in range(300):
         wire(f"SET {{t}}{number} v PX 1")
@@ -271,7 +271,7 @@ def test_info_errorstats_counts_by_code(wire: Wire) -> None:
     assert info(wire, "stats")["total_error_replies"] == "3"
 
 
-def test_info_stats_tells_the_rate_of_commands(wire: Wire) -> None:
+def test_info_stats_reports_commands_per_second(wire: Wire) -> None:
     def busy() -> bool:
         for _ in range(20):
             wire("PING")
@@ -283,7 +283,7 @@ def test_info_stats_tells_the_rate_of_commands(wire: Wire) -> None:
 # --- COMMAND ---
 
 
-def test_command_tells_the_whole_table(wire: Wire) -> None:
+def test_command_lists_the_whole_command_table(wire: Wire) -> None:
     import respkv.server.commands  # noqa: F401  (fills the table of this process)
 
     names = sorted(spec.name.encode() for spec in all_specs())
@@ -297,7 +297,7 @@ def test_command_tells_the_whole_table(wire: Wire) -> None:
     assert wire("COMMAND INFO") == every
 
 
-def test_command_of_single_names(wire: Wire) -> None:
+def test_command_subcommands_look_up_individual_commands(wire: Wire) -> None:
     found = wire("COMMAND INFO Get nonsense client|LIST")
     assert isinstance(found, list)
     assert [entry and entry[0] for entry in found] == [b"get", None, b"client|list"]
@@ -314,7 +314,7 @@ def test_command_of_single_names(wire: Wire) -> None:
     assert wire("COMMAND LIST FILTERBY MODULE any") == []
 
 
-def test_every_help_ends_with_help(wire: Wire) -> None:
+def test_every_help_reply_ends_with_the_help_subcommand(wire: Wire) -> None:
     for container in (b"CLIENT", b"CLUSTER", b"COMMAND", b"CONFIG", b"DEBUG"):
         lines = wire([container, b"help"])
         assert isinstance(lines, list)
@@ -325,7 +325,7 @@ def test_every_help_ends_with_help(wire: Wire) -> None:
 # --- DEBUG, TIME ---
 
 
-def test_debug_populate_makes_the_keys_that_are_not_there(wire: Wire) -> None:
+def test_debug_populate_creates_only_missing_keys(wire: Wire) -> None:
     assert wire("SET p:1 own") == b"OK"
     assert wire("DEBUG POPULATE 2500 p 12") == b"OK"
     assert wire("MGET p:0 p:1 p:2499 p:2500") == [b"value:0" + bytes(5), b"own", b"value:2499" + bytes(2), None]
@@ -343,7 +343,7 @@ def digest(wire: Wire, rest: str = "") -> int:
     return int(reply, 16)
 
 
-def test_the_digest_is_that_of_the_live_keys(wire: Wire) -> None:
+def test_debug_digest_covers_exactly_the_live_keys(wire: Wire) -> None:
     assert digest(wire) == 0
     wire.raw([b"MSET", *(word for i in range(2000) for word in (b"key:%d" % i, b"%d" % i))])
     first = digest(wire)
@@ -361,13 +361,13 @@ def test_the_digest_is_that_of_the_live_keys(wire: Wire) -> None:
     assert digest(wire) == first
 
 
-def test_debug_refuses_what_it_does_not_know(wire: Wire) -> None:
+def test_debug_rejects_unknown_shards_and_subcommands(wire: Wire) -> None:
     assert error(wire("DEBUG DIGEST SHARD 9")) == "ERR this node holds no replica of shard 9"
     unknown = "ERR unknown subcommand or wrong number of arguments for 'JMAP'. Try DEBUG HELP."
     assert error(wire("DEBUG JMAP")) == unknown
 
 
-def test_debug_object_looks_at_one_key(wire: Wire) -> None:
+def test_debug_object_reports_encoding_and_serialized_length(wire: Wire) -> None:
     assert error(wire("DEBUG OBJECT nothing")) == "ERR no such key"
     for value, encoding, length in (("12", "int", 2), ("word", "embstr", 5), ("x" * 45, "raw", 12)):
         wire(f"SET key {value}")
@@ -376,7 +376,7 @@ def test_debug_object_looks_at_one_key(wire: Wire) -> None:
     assert b"encoding:intset serializedlength:5 " in bytes(wire("DEBUG OBJECT set"))  # type: ignore[call-overload]
 
 
-def test_debug_object_finds_what_has_expired_until_it_is_removed(wire: Wire) -> None:
+def test_debug_object_sees_an_expired_key_until_it_is_removed(wire: Wire) -> None:
     wire("DEBUG SET-ACTIVE-EXPIRE 0")
     wire("SET key 12 PX 1")
     wire("RPUSH list 1")
@@ -390,7 +390,7 @@ def test_debug_object_finds_what_has_expired_until_it_is_removed(wire: Wire) -> 
     eventually(lambda: str(wire("DEBUG OBJECT key")) == "ERR no such key")
 
 
-def test_copies_have_the_same_digest_of_their_value(wire: Wire) -> None:
+def test_debug_digest_value_is_equal_for_copies(wire: Wire) -> None:
     wire("SADD {t}set 1 2")
     wire("SET {t}string word")
     wire("COPY {t}set {t}copy")
@@ -402,19 +402,19 @@ def test_copies_have_the_same_digest_of_their_value(wire: Wire) -> None:
     assert wire("DEBUG DIGEST-VALUE {t}copy") != [first]
 
 
-def test_debug_takes_what_concerns_the_nodes_of_lists(wire: Wire) -> None:
+def test_debug_quicklist_packed_threshold_validates_its_argument(wire: Wire) -> None:
     assert wire("DEBUG QUICKLIST-PACKED-THRESHOLD 1b") == b"OK"
     refused = "ERR argument must be a memory value bigger than 1 and smaller than 4gb"
     assert error(wire("DEBUG QUICKLIST-PACKED-THRESHOLD word")) == refused
 
 
-def test_time_is_now(wire: Wire) -> None:
+def test_time_returns_the_current_time(wire: Wire) -> None:
     seconds, microseconds = wire("TIME")  # type: ignore[misc]
     assert abs(int(seconds) + int(microseconds) / 1e6 - time.time()) < 60
     assert 0 <= int(microseconds) < 1_000_000
 
 
-def test_who_wants_to_replicate_is_told_what_copies_keys(wire: Wire) -> None:
+def test_replication_commands_point_to_import_and_export(wire: Wire) -> None:
     assert "respkv import redis://" in error(wire("REPLICAOF localhost 6379"))
-    for command in ("SYNC", "PSYNC ? -1", "REPLCONF rdb-only 1"):  # which `redis-cli --rdb` sends
+    for command in ("SYNC", "PSYNC ? -1", "REPLCONF rdb-only 1"):  # `redis-cli --rdb` sends these
         assert "respkv export" in error(wire(command))

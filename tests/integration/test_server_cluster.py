@@ -1,4 +1,4 @@
-"""CLUSTER and the map that clients draw from it, on three nodes."""
+"""Tests the CLUSTER commands, and the slot map that cluster clients build from them, on a real cluster."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from respkv.cluster.slots import SLOTS, slot_of
 from respkv.cluster.topology import redis_id
 from tests.support.running import HOST, Wire, eventually, respkv, respkv_cluster
 
-CLUSTER_PORT = 1000  # added to the port of the standalone view
+CLUSTER_PORT = 1000  # offset of the cluster port from the standalone port
 
 
 @pytest.fixture(scope="module")
 def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[int]]:
-    """Four nodes, three shards, each on three of them: one node leads nothing."""
+    """Runs four nodes with three shards of three replicas each, so one node leads no shard."""
     with respkv_cluster(tmp_path_factory.mktemp("cluster"), 4, shards=3, replicas=3) as ports:
         yield ports
 
@@ -55,7 +55,7 @@ def slots(wire: Wire) -> list[Any]:
     return found
 
 
-def test_slots_cover_everything_once_and_name_each_leader(ports: list[int], wire: Wire) -> None:
+def test_cluster_slots_covers_every_slot_once_and_names_its_leader(ports: list[int], wire: Wire) -> None:
     rows = slots(wire)
     assert [row[0] for row in rows] == [0, *(row[1] + 1 for row in rows[:-1])]
     assert rows[-1][1] == SLOTS - 1
@@ -65,7 +65,7 @@ def test_slots_cover_everything_once_and_name_each_leader(ports: list[int], wire
         assert all(replica[1] != leader[1] for replica in replicas)
 
 
-def test_no_node_is_a_master_here_and_a_replica_there(ports: list[int], wire: Wire) -> None:
+def test_no_node_is_listed_as_both_master_and_replica(ports: list[int], wire: Wire) -> None:
     rows = slots(wire)
     masters = {row[2][1] for row in rows}
     replicas = {replica[1] for row in rows for replica in row[3:]}
@@ -74,7 +74,7 @@ def test_no_node_is_a_master_here_and_a_replica_there(ports: list[int], wire: Wi
     assert not masters & replicas
 
 
-def test_every_node_and_both_views_tell_the_same_map(ports: list[int], wire: Wire) -> None:
+def test_all_nodes_report_the_same_slot_map_on_both_ports(ports: list[int], wire: Wire) -> None:
     expected = slots(wire)
     for port in ports:
         for door in (port, port + CLUSTER_PORT):
@@ -82,7 +82,7 @@ def test_every_node_and_both_views_tell_the_same_map(ports: list[int], wire: Wir
                 assert slots(other) == expected
 
 
-def test_nodes_has_a_line_for_every_node(ports: list[int], wire: Wire) -> None:
+def test_cluster_nodes_has_a_line_for_every_node(ports: list[int], wire: Wire) -> None:
     text = bytes(wire("CLUSTER NODES")).decode()  # type: ignore[call-overload]
     lines = [line.split(" ") for line in text.splitlines()]
     assert [line[1] for line in lines] == [f"{HOST}:{port + 1000}@{port + 10_000}" for port in ports]
@@ -98,7 +98,7 @@ def test_nodes_has_a_line_for_every_node(ports: list[int], wire: Wire) -> None:
     assert error(wire(f"CLUSTER REPLICAS {lines[3][0]}")) == "ERR The specified node is not a master"
 
 
-def test_shards_has_every_shard_with_all_its_replicas(wire: Wire) -> None:
+def test_cluster_shards_lists_every_shard_with_all_replicas(wire: Wire) -> None:
     shards = wire("CLUSTER SHARDS")
     assert isinstance(shards, list)
     owned = 0
@@ -112,7 +112,7 @@ def test_shards_has_every_shard_with_all_its_replicas(wire: Wire) -> None:
     assert owned == SLOTS
 
 
-def test_info_and_links(wire: Wire) -> None:
+def test_cluster_info_and_links_describe_all_nodes(wire: Wire) -> None:
     info = bytes(wire("CLUSTER INFO")).decode().split("\r\n")  # type: ignore[call-overload]
     assert {"cluster_state:ok", "cluster_slots_ok:16384", "cluster_known_nodes:4", "cluster_size:3"} < set(info)
     links = wire("CLUSTER LINKS")
@@ -125,7 +125,7 @@ def test_info_and_links(wire: Wire) -> None:
     ]  # fmt: skip
 
 
-def test_the_keys_that_the_masters_tell_of_in_info_add_up(client: Any) -> None:
+def test_the_key_counts_of_the_masters_add_up_to_the_total(client: Any) -> None:
     client.flushall()
     for number in range(100):
         client.set(f"k{number}", 1)
@@ -135,7 +135,7 @@ def test_the_keys_that_the_masters_tell_of_in_info_add_up(client: Any) -> None:
     assert sum(told) == 100
 
 
-def test_keys_in_slots(client: Any, wire: Wire) -> None:
+def test_cluster_commands_count_and_list_the_keys_of_a_slot(client: Any, wire: Wire) -> None:
     client.flushall()
     key = next(f"k{i}" for i in range(1000) if slot_of(f"k{i}".encode()) in range(*slots(wire)[0][:2]))
     slot = slot_of(key.encode())
@@ -153,7 +153,7 @@ def test_keys_in_slots(client: Any, wire: Wire) -> None:
         assert leader("CLUSTER MYSHARDID") == leader("CLUSTER MYID")
 
 
-def test_waitaof_counts_the_replicas_that_have_all_on_disk(wire: Wire) -> None:
+def test_waitaof_counts_the_replicas_that_have_synced_every_write(wire: Wire) -> None:
     assert wire("WAITAOF 1 2 10000") == [1, 2]
     assert wire("WAITAOF 0 3 10") == [1, 2]
     assert error(wire("WAITAOF 2 1 0")) == "ERR value is out of range, value must between 0 and 1"
@@ -161,7 +161,7 @@ def test_waitaof_counts_the_replicas_that_have_all_on_disk(wire: Wire) -> None:
     assert error(wire("WAITAOF 1 1 -1")) == "ERR timeout is negative"
 
 
-def test_failover_has_another_node_lead(tmp_path: Path) -> None:
+def test_failover_transfers_leadership_to_the_target(tmp_path: Path) -> None:
     def leader(wire: Wire) -> bytes:
         [row] = slots(wire)
         return bytes(b"%d" % row[2][1])
@@ -177,19 +177,19 @@ def test_failover_has_another_node_lead(tmp_path: Path) -> None:
         assert [wire("GET k") for wire in wires] == [b"v"] * 3
 
 
-def test_bumpepoch_and_saveconfig_have_nothing_to_do(wire: Wire) -> None:
+def test_bumpepoch_and_saveconfig_are_no_ops(wire: Wire) -> None:
     epoch = parse_info(bytes(wire("CLUSTER INFO")).decode())["cluster_current_epoch"]  # type: ignore[call-overload]
     assert wire("CLUSTER BUMPEPOCH") == f"STILL {epoch}".encode()
     assert wire("CLUSTER SAVECONFIG") == b"OK"
 
 
-def test_what_respkv_does_itself_is_refused(wire: Wire) -> None:
+def test_manual_topology_commands_are_rejected(wire: Wire) -> None:
     for command in ("ADDSLOTS 1", "MEET 127.0.0.1 1", "SETSLOT 1 STABLE", "FAILOVER", "FORGET x", "REPLICATE x"):
         assert " is not supported: " in error(wire("CLUSTER " + command))
     assert error(wire("CLUSTER ADDSLOTS")) == "ERR wrong number of arguments for 'cluster|addslots' command"
 
 
-def test_redis_py_adds_up_what_the_masters_hold(client: Any) -> None:
+def test_redis_py_cluster_client_sees_all_keys_and_nodes(client: Any) -> None:
     client.flushall()
     for i in range(100):
         client.set(f"key:{i}", i)
@@ -219,7 +219,7 @@ def test_replicas_have_the_same_digest(client: Any, ports: list[int]) -> None:
         assert digests(shard)[0] != b"0" * 40
 
 
-def test_redis_py_starts_up_in_both_protocols(ports: list[int]) -> None:
+def test_redis_py_connects_with_resp2_and_resp3(ports: list[int]) -> None:
     for protocol in (2, 3):
         with Redis(HOST, ports[1], protocol=protocol, client_name="me", decode_responses=True) as redis:
             assert redis.ping()
@@ -230,7 +230,7 @@ def test_redis_py_starts_up_in_both_protocols(ports: list[int]) -> None:
             assert redis.role()[0] == "master"
 
 
-def test_one_node_is_a_cluster_too(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_a_single_node_serves_cluster_clients(tmp_path_factory: pytest.TempPathFactory) -> None:
     with respkv(tmp_path_factory.mktemp("alone"), "--cluster-shards", "8") as port:
         with Wire(port + CLUSTER_PORT) as wire:
             eventually(lambda: b"cluster_state:ok" in bytes(wire("CLUSTER INFO")))  # type: ignore[call-overload]
@@ -243,7 +243,7 @@ def test_one_node_is_a_cluster_too(tmp_path_factory: pytest.TempPathFactory) -> 
         client.close()
 
 
-def test_cluster_info_counts_the_messages_between_nodes_as_redis_lists_them(ports: list[int], wire: Wire) -> None:
+def test_cluster_info_counts_peer_messages_in_the_redis_format(ports: list[int], wire: Wire) -> None:
     def messages() -> dict[str, int]:
         lines = bytes(wire("CLUSTER INFO")).decode().splitlines()  # type: ignore[call-overload]
         assert lines[-1] == "total_cluster_links_buffer_limit_exceeded:0"
@@ -260,14 +260,14 @@ def test_cluster_info_counts_the_messages_between_nodes_as_redis_lists_them(port
         assert after[name] > before[name] > before[f"ping_{name}"]
 
 
-def test_info_counts_what_goes_between_nodes_among_the_bytes_and_by_itself(ports: list[int]) -> None:
+def test_info_counts_replication_bytes_separately_and_in_the_totals(ports: list[int]) -> None:
     def stats() -> dict[str, float]:
         text = bytes(wire("INFO stats")).decode()  # type: ignore[call-overload]
         return {name: float(value) for name, value in parse_info(text).items() if name.endswith(("bytes", "kbps"))}
 
     with Wire(ports[0]) as wire:
         before = stats()
-        wire([b"SET", b"k", b"v" * 300_000])  # to two other nodes, or from the leader here
+        wire([b"SET", b"k", b"v" * 300_000])  # replicated to two followers, or received from the leader
         eventually(lambda: stats()["total_net_repl_input_bytes"] + stats()["total_net_repl_output_bytes"]
                    > sum(before[f"total_net_repl_{way}_bytes"] for way in ("input", "output")) + 300_000)  # fmt: skip
         now = stats()
@@ -276,11 +276,11 @@ def test_info_counts_what_goes_between_nodes_among_the_bytes_and_by_itself(ports
         eventually(lambda: stats()["instantaneous_output_repl_kbps"] > 0)
 
 
-# --- where clients are sent ---
+# --- redirection ---
 
 
 def leader_of(wire: Wire, key: bytes) -> str:
-    """The Redis id of the node that leads the key's shard."""
+    """Returns the Redis node id of the leader of the key's shard."""
     return next(str(row[2][2], "ascii") for row in slots(wire) if row[0] <= slot_of(key) <= row[1])
 
 
@@ -288,7 +288,7 @@ def found_in_slots(wire: Wire, node: str) -> list[Any]:
     return next(entry for row in slots(wire) for entry in row[2:] if entry[2] == node.encode())
 
 
-def test_after_readonly_a_follower_answers_reads_from_its_replica(ports: list[int], wire: Wire) -> None:
+def test_readonly_lets_a_follower_serve_reads_from_its_replica(ports: list[int], wire: Wire) -> None:
     ids = {redis_id("tests", f"n{number}"): port for number, port in enumerate(ports, 1)}
     leader, slot = ids[leader_of(wire, b"follow")], slot_of(b"follow")
     moved = f"MOVED {slot} {HOST}:{leader + CLUSTER_PORT}"
@@ -303,7 +303,7 @@ def test_after_readonly_a_follower_answers_reads_from_its_replica(ports: list[in
             assert follower("READONLY") == b"OK"
             assert error(follower("SET follow x")) == moved
             if str(follower("GET follow")) == moved:
-                continue  # it holds no replica of this shard
+                continue  # this node has no replica of the shard
             eventually(lambda follower=follower: follower("GET follow") == b"me")  # type: ignore[misc]
             answered += 1
             assert follower("READWRITE") == b"OK"
@@ -311,7 +311,7 @@ def test_after_readonly_a_follower_answers_reads_from_its_replica(ports: list[in
     assert answered == 2
 
 
-def test_a_follower_leaves_it_to_the_leader_to_remove_what_has_expired_in_a_hash(ports: list[int], wire: Wire) -> None:
+def test_followers_serve_hash_reads_while_a_field_expires(ports: list[int], wire: Wire) -> None:
     ids = {redis_id("tests", f"n{number}"): port for number, port in enumerate(ports, 1)}
     leader = ids[leader_of(wire, b"follow")]
     with Wire(leader) as client, ExitStack() as stack:
@@ -325,10 +325,10 @@ def test_a_follower_leaves_it_to_the_leader_to_remove_what_has_expired_in_a_hash
         seen: list[object] = []
         while seen[-2:] != [1, 1]:
             seen += [follower("HLEN {follow}hash") for follower in followers]
-        assert set(seen) <= {0, 1, 2}  # 0: as long as it is behind
+        assert set(seen) <= {0, 1, 2}  # 0 while the follower lags
 
 
-def test_every_node_tells_what_one_announces_of_itself(ports: list[int], wire: Wire) -> None:
+def test_announced_addresses_propagate_to_other_nodes(ports: list[int], wire: Wire) -> None:
     second = redis_id("tests", "n2")
     key = next(key for key in map(b"%d".__mod__, range(1000)) if leader_of(wire, key) == second)
     moved = f"MOVED {slot_of(key)} "
@@ -353,7 +353,7 @@ def test_every_node_tells_what_one_announces_of_itself(ports: list[int], wire: W
         eventually(lambda: own in bytes(wire("CLUSTER NODES")))  # type: ignore[call-overload]
 
 
-def test_failure_reports_and_the_older_name_of_replicas(wire: Wire) -> None:
+def test_failure_reports_are_zero_and_cluster_slaves_is_an_alias(wire: Wire) -> None:
     for name in ("n1", "n2"):
         assert wire(f"CLUSTER COUNT-FAILURE-REPORTS {redis_id('tests', name)}") == 0
     leader = redis_id("tests", "n1")

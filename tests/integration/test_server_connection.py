@@ -1,4 +1,4 @@
-"""The commands with which clients present themselves, against a running node."""
+"""Tests client connections on a running node: reply order, HELLO, AUTH, CLIENT and socket writes."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def wire(port: int) -> Iterator[Wire]:
 
 @pytest.fixture
 def password(port: int) -> Iterator[bytes]:
-    """The node asks for a password while a test has this. Bytes that are no text, to be sure."""
+    """Requires a password for the duration of the test. The password is deliberately not valid UTF-8."""
     with Wire(port) as admin:
         assert admin([b"CONFIG", b"SET", b"requirepass", b"s\xffcret"]) == b"OK"
         yield b"s\xffcret"
@@ -60,11 +60,11 @@ def error(reply: object) -> str:
     return str(reply)
 
 
-# --- the order of replies ---
+# --- reply order ---
 
 
-def test_replies_of_every_kind_and_size_come_in_the_order_of_the_commands(wire: Wire, port: int) -> None:
-    """Lone commands in reads of their own, long values and bursts take different ways out."""
+def test_replies_of_every_kind_and_size_keep_command_order(wire: Wire, port: int) -> None:
+    """Unpipelined commands, large values and pipelines use different reply paths."""
     long = b"v" * (3 << 20)
     with Wire(port) as other:
         other([b"SET", b"{order}long", long])
@@ -84,10 +84,10 @@ def test_replies_of_every_kind_and_size_come_in_the_order_of_the_commands(wire: 
     assert wire.rest() == expected + b"+OK\r\n"
 
 
-# --- PING to RESET ---
+# --- connection commands ---
 
 
-def test_nothing_is_run_behind_a_command_that_ends_the_connection(wire: Wire, port: int) -> None:
+def test_nothing_is_executed_after_an_http_post_closes_the_connection(wire: Wire, port: int) -> None:
     wire.send("POST / HTTP/1.1", "SET evil 1")
     assert wire.rest() == b""
     with Wire(port) as other:
@@ -95,13 +95,13 @@ def test_nothing_is_run_behind_a_command_that_ends_the_connection(wire: Wire, po
         assert other("GET evil") is None
 
 
-def test_sets_of_many_clients_that_come_at_once_are_answered_each_in_its_place(tmp_path: Path) -> None:
-    """Each comes alone; some clients send more before they have heard, and some do not wait."""
+def test_concurrent_sets_from_many_clients_each_get_their_own_reply(tmp_path: Path) -> None:
+    """Each SET is unpipelined. Some clients send more before reading the reply, and some disconnect."""
     with respkv(tmp_path, "--enable-debug-command", "yes") as port, Wire(port) as admin, ExitStack() as stack:
         wires = [stack.enter_context(Wire(port)) for _ in range(40)]
         for wire in wires:
             assert wire("PING") == b"PONG"
-        admin.send("DEBUG SLEEP 0.3")  # all that comes meanwhile is run in one turn
+        admin.send("DEBUG SLEEP 0.3")  # commands that arrive meanwhile run in one loop iteration
         time.sleep(0.1)
         for n, wire in enumerate(wires):
             wire.send(f"SET k{n % 30} v{n}")
@@ -120,7 +120,7 @@ def test_sets_of_many_clients_that_come_at_once_are_answered_each_in_its_place(t
 
 
 def sets_counted(wire: Wire) -> int:
-    """How many SETs the server has counted."""
+    """Returns the number of SET calls in INFO commandstats."""
     found = re.search(rb"cmdstat_set:calls=(\d+)", bytes(wire("INFO commandstats")))  # type: ignore[call-overload]
     assert found is not None
     return int(found[1])
@@ -133,18 +133,18 @@ def test_hello_switches_the_protocol_of_its_own_reply(wire: Wire) -> None:
     assert wire.raw("CLIENT GETNAME") == b"$-1\r\n"
 
 
-def test_hello_tells_the_view(port: int) -> None:
+def test_hello_reports_the_mode_of_the_port(port: int) -> None:
     for door, mode in ((port, b"standalone"), (port + 1000, b"cluster")):
         with Wire(door) as wire:
             assert b"$4\r\nmode\r\n$%d\r\n%b\r\n" % (len(mode), mode) in wire.raw("HELLO")
 
 
-def test_a_refused_hello_changes_nothing_but_what_came_before_the_fault(wire: Wire) -> None:
+def test_a_rejected_hello_applies_only_the_options_before_the_error(wire: Wire) -> None:
     assert error(wire([b"HELLO", b"3", b"SETNAME", b"me", b"NONSENSE"])).startswith("ERR Syntax error in HELLO")
     assert wire.raw("CLIENT GETNAME") == b"$2\r\nme\r\n"
 
 
-def test_reset_undoes_everything(port: int) -> None:
+def test_reset_restores_the_default_connection_state(port: int) -> None:
     with Wire(port + 1000) as wire:
         wire.raw("HELLO 3 SETNAME me")
         wire("READONLY")
@@ -154,31 +154,31 @@ def test_reset_undoes_everything(port: int) -> None:
         assert (now["flags"], now["name"], now["resp"]) == ("N", "", "2")
 
 
-def test_what_comes_after_quit_is_not_run(wire: Wire, port: int) -> None:
+def test_commands_after_quit_are_not_executed(wire: Wire, port: int) -> None:
     wire.send("PING", "QUIT", "SET after-quit 1", "PING")
     assert wire.rest() == b"+PONG\r\n+OK\r\n"
     with Wire(port) as other:
         assert other("EXISTS after-quit") == 0
 
 
-def test_select_knows_one_database_in_the_cluster_view(port: int) -> None:
+def test_select_allows_only_database_0_on_the_cluster_port(port: int) -> None:
     with Wire(port) as wire, Wire(port + 1000) as cluster:
         assert wire("SELECT 15") == cluster("SELECT 0") == b"OK"
         assert error(wire("SELECT 16")) == "ERR DB index is out of range"
         assert error(cluster("SELECT 1")) == "ERR SELECT is not allowed in cluster mode"
 
 
-def test_readonly_and_asking_are_for_the_cluster_view(port: int) -> None:
+def test_readonly_and_asking_require_the_cluster_port(port: int) -> None:
     with Wire(port) as wire, Wire(port + 1000) as cluster:
         for command in ("READONLY", "READWRITE", "ASKING"):
             assert error(wire(command)) == "ERR This instance has cluster support disabled"
             assert cluster(command) == b"OK"
 
 
-# --- the password ---
+# --- authentication ---
 
 
-def test_without_the_password_only_logging_in_is_possible(port: int, password: bytes) -> None:
+def test_an_unauthenticated_client_can_only_authenticate_or_reset(port: int, password: bytes) -> None:
     with Wire(port) as wire:
         for command in ("PING", "GET a", "SET a 1", "CLIENT ID", "INFO", "NONSENSE"):
             assert error(wire(command)).startswith(("NOAUTH ", "ERR unknown command")), command
@@ -190,7 +190,7 @@ def test_without_the_password_only_logging_in_is_possible(port: int, password: b
         assert wire("PING") == b"PONG"
 
 
-def test_hello_logs_in(port: int, password: bytes) -> None:
+def test_hello_can_authenticate(port: int, password: bytes) -> None:
     with Wire(port) as wire:
         assert error(wire("HELLO 3 AUTH default wrong")).startswith("WRONGPASS")
         assert b"proto" in wire.raw([b"HELLO", b"3", b"AUTH", b"default", password])
@@ -204,21 +204,21 @@ def test_reset_logs_out(port: int, password: bytes) -> None:
         assert error(wire("GET a")).startswith("NOAUTH")
 
 
-def test_a_new_password_leaves_those_who_are_in(port: int) -> None:
+def test_a_new_password_does_not_affect_authenticated_clients(port: int) -> None:
     with Wire(port) as old:
         old("CONFIG SET requirepass p")
         with Wire(port) as new:
             assert old("PING") == b"PONG"
             assert error(new("PING")).startswith("NOAUTH")
             old([b"CONFIG", b"SET", b"requirepass", b""])
-            assert new("PING") == b"PONG"  # nobody needs to log in any more
+            assert new("PING") == b"PONG"  # authentication is not required without a password
             assert new("GET nothing") is None
 
 
 # --- CLIENT ---
 
 
-def test_client_list_tells_each_client_as_it_is(wire: Wire, port: int) -> None:
+def test_client_list_reports_the_fields_of_each_client(wire: Wire, port: int) -> None:
     with Wire(port) as other:
         other("CLIENT SETNAME other")
         other("CLIENT SETINFO lib-name tests")
@@ -233,7 +233,7 @@ def test_client_list_tells_each_client_as_it_is(wire: Wire, port: int) -> None:
         assert (line["name"], line["lib-name"], line["lib-ver"]) == ("other", "tests", "1.2")
         assert (line["cmd"], line["user"], line["resp"], line["flags"]) == ("client|id", "default", "2", "N")
         assert number in [int(each["id"]) for each in clients(wire)]
-        assert (line["qbuf"], clients(wire, "CLIENT INFO")[0]["qbuf"]) == ("0", "26")  # what it was asked with
+        assert (line["qbuf"], clients(wire, "CLIENT INFO")[0]["qbuf"]) == ("0", "26")  # the CLIENT INFO command itself
         assert clients(wire, "CLIENT INFO")[0]["cmd"] == "client|info"
         assert clients(wire, "CLIENT LIST TYPE pubsub") == []
 
@@ -243,7 +243,7 @@ FILLED = ("qbuf", "argv-mem", "multi-mem", "obl", "oll", "omem")
 
 @contextmanager
 def listed(wire: Wire, port: int, *commands: bytes) -> Iterator[Callable[[], dict[str, int]]]:
-    """What is told of the buffers of another client, which sends `commands` and reads no reply."""
+    """Opens a client that sends `commands` and reads nothing. Yields a function that returns its buffer sizes."""
     with Wire(port) as other:
         number = other("CLIENT ID")
         other.socket.sendall(b"".join(commands))
@@ -257,34 +257,34 @@ def listed(wire: Wire, port: int, *commands: bytes) -> Iterator[Callable[[], dic
         yield line
 
 
-def test_client_list_shows_what_was_sent_of_a_command(wire: Wire, port: int) -> None:
+def test_client_list_counts_a_partially_received_command(wire: Wire, port: int) -> None:
     half = pack("SET", "key", b"v" * 200_000)[:-100_000]
     with listed(wire, port, half) as line:
         eventually(lambda: line()["qbuf"] >= 100_000)
         assert (line()["argv-mem"], line()["multi-mem"], line()["omem"]) == (len("SETkey"), 0, 0)
 
 
-def test_client_list_shows_replies_that_are_not_taken(wire: Wire, port: int) -> None:
+def test_client_list_counts_unread_replies(wire: Wire, port: int) -> None:
     wire([b"SET", b"k", b"v" * 4_000_000])
     with listed(wire, port, pack("GET", "k") * 20) as line:
         eventually(lambda: line()["omem"] > 1_000_000)
-        eventually(lambda: line()["qbuf"] >= 10 * len("GETk"))  # those that were put off
+        eventually(lambda: line()["qbuf"] >= 10 * len("GETk"))  # the deferred commands
         assert (line()["oll"], line()["argv-mem"]) == (1, 0)
 
 
-def test_client_list_shows_what_is_queued(wire: Wire, port: int) -> None:
+def test_client_list_counts_commands_queued_by_multi(wire: Wire, port: int) -> None:
     with listed(wire, port, pack("MULTI"), pack("SET", "k", b"v" * 100_000)) as line:
         eventually(lambda: line()["multi-mem"] > 100_000)
 
 
-def test_client_list_shows_commands_that_wait_and_the_replies_behind_them(wire: Wire, port: int) -> None:
+def test_client_list_counts_a_blocked_command_and_the_replies_queued_after_it(wire: Wire, port: int) -> None:
     sent = pack("WAIT", "5", "0") + pack("ECHO", "x" * 1000)
     with listed(wire, port, sent) as line:
         eventually(lambda: line()["argv-mem"] == len(sent))
         assert (line()["oll"], line()["omem"]) == (1, len("$1000\r\n") + 1000 + len("\r\n"))
 
 
-def test_a_client_sees_of_itself_what_it_is_asked_with_and_what_it_was_answered_before(wire: Wire) -> None:
+def test_client_info_counts_its_own_request_and_earlier_unsent_replies(wire: Wire) -> None:
     wire.send("PING", "CLIENT INFO")
     assert wire.reply() == b"PONG"
     found = dict(pair.split("=", 1) for pair in bytes(wire.reply()).decode().split(" "))  # type: ignore[call-overload]
@@ -292,23 +292,23 @@ def test_a_client_sees_of_itself_what_it_is_asked_with_and_what_it_was_answered_
     assert (found["obl"], found["rbs"], found["omem"]) == (str(len("+PONG\r\n")), found["obl"], "0")
 
 
-def test_a_client_that_is_gone_is_listed_no_more(wire: Wire, port: int) -> None:
+def test_a_disconnected_client_leaves_client_list(wire: Wire, port: int) -> None:
     with Wire(port) as other:
         number = other("CLIENT ID")
         assert clients(wire, f"CLIENT LIST ID {number}")
     eventually(lambda: not clients(wire, f"CLIENT LIST ID {number}"))
 
 
-def test_names_that_would_break_the_list_are_refused(wire: Wire) -> None:
+def test_client_names_with_spaces_or_special_characters_are_rejected(wire: Wire) -> None:
     for name in (b"a b", b"a\nb", b"\x80", b"\x7f"):
         assert error(wire([b"CLIENT", b"SETNAME", name])).startswith("ERR Client names cannot contain")
         assert error(wire([b"CLIENT", b"SETINFO", b"lib-name", name])).startswith("ERR lib-name cannot contain")
     assert error(wire("CLIENT SETINFO nonsense x")) == "ERR Unrecognized option 'nonsense'"
 
 
-def test_client_kill_by_address_and_by_filters(wire: Wire, port: int) -> None:
+def test_client_kill_selects_by_address_and_by_filters(wire: Wire, port: int) -> None:
     with Wire(port) as first, Wire(port) as second, Wire(port) as third:
-        assert first("PING") == third("PING") == b"PONG"  # the node has accepted them
+        assert first("PING") == third("PING") == b"PONG"  # ensures that the node has accepted them
         assert wire("CLIENT KILL {}:{}".format(*first.socket.getsockname())) == b"OK"
         assert first.rest() == b""
         last_counts = f"ID 999999 ID {second('CLIENT ID')}"
@@ -320,7 +320,7 @@ def test_client_kill_by_address_and_by_filters(wire: Wire, port: int) -> None:
         assert wire("PING") == b"PONG"
 
 
-def test_client_list_and_kill_choose_by_what_the_list_shows(wire: Wire, port: int) -> None:
+def test_client_list_and_client_kill_support_the_same_filters(wire: Wire, port: int) -> None:
     def listed(filters: str) -> set[int]:
         found = wire(f"CLIENT LIST {filters}")
         assert isinstance(found, bytes), filters
@@ -352,7 +352,7 @@ def test_client_list_and_kill_choose_by_what_the_list_shows(wire: Wire, port: in
         assert other.rest() == b""
 
 
-def test_the_reply_to_quit_comes_with_the_end(port: int) -> None:
+def test_the_reply_to_quit_arrives_together_with_eof(port: int) -> None:
     for _ in range(50):
         with Wire(port) as wire:
             assert wire("QUIT") == b"OK"
@@ -360,9 +360,9 @@ def test_the_reply_to_quit_comes_with_the_end(port: int) -> None:
             assert wire.socket.recv(1) == b""
 
 
-def test_who_kills_itself_gets_the_reply_first(wire: Wire) -> None:
+def test_a_client_that_kills_itself_gets_the_reply_first(wire: Wire) -> None:
     number = wire("CLIENT ID")
-    assert wire(f"CLIENT KILL ID {number}") == 0  # SKIPME yes
+    assert wire(f"CLIENT KILL ID {number}") == 0  # SKIPME defaults to yes
     assert wire(f"CLIENT KILL ID {number} SKIPME no") == 1
     assert wire.rest() == b""
 
@@ -377,11 +377,11 @@ def test_shutdown_stops_the_node_without_a_reply(tmp_path: Path) -> None:
         eventually(lambda: not (tmp_path / "data" / "respkv.pid").exists())
 
 
-# --- bytes on their way out ---
+# --- socket writes ---
 
 
 class Held:
-    """A transport that keeps what it is given."""
+    """A stub transport that buffers everything written to it."""
 
     def __init__(self) -> None:
         self.kept = b""
@@ -399,7 +399,7 @@ class Held:
 
 @pytest.fixture
 def outlet() -> Iterator[tuple[Callable[[bytes], None], Held, socket.socket]]:
-    """How a connection sends, its transport, and the client's end of its socket."""
+    """Yields a connection's send function, its transport, and the client's end of its socket."""
     here, there = socket.socketpair()
     with here, there:
         here.setblocking(False)
@@ -427,7 +427,7 @@ def arrived(end: socket.socket) -> bytes:
 Outlet = tuple[Callable[[bytes], None], Held, socket.socket]
 
 
-def test_what_the_socket_does_not_take_the_transport_keeps_and_nothing_overtakes_it(outlet: Outlet) -> None:
+def test_a_partial_socket_write_is_buffered_by_the_transport_in_order(outlet: Outlet) -> None:
     send, transport, client = outlet
     sent = b""
     while not transport.kept:
@@ -441,7 +441,7 @@ def test_what_the_socket_does_not_take_the_transport_keeps_and_nothing_overtakes
     assert taken + transport.kept == sent + b"behind"
 
 
-def test_what_is_long_goes_to_the_transport(outlet: Outlet) -> None:
+def test_large_replies_go_through_the_transport(outlet: Outlet) -> None:
     send, transport, client = outlet
     send(bytes(DIRECT_BYTES))
     assert (len(arrived(client)), transport.kept) == (DIRECT_BYTES, b"")
@@ -449,15 +449,15 @@ def test_what_is_long_goes_to_the_transport(outlet: Outlet) -> None:
     assert (arrived(client), len(transport.kept)) == (b"", DIRECT_BYTES + 1)
 
 
-def test_nothing_is_written_to_the_descriptor_of_a_transport_that_closes(outlet: Outlet) -> None:
-    """It may be another client's by then."""
+def test_a_closing_transport_gets_no_direct_socket_writes(outlet: Outlet) -> None:
+    """The descriptor may already belong to another client."""
     send, transport, client = outlet
     transport.closing = True
     send(b"x")
     assert (arrived(client), transport.kept) == (b"", b"x")
 
 
-def test_a_broken_connection_is_left_to_the_transport(outlet: Outlet) -> None:
+def test_a_failed_direct_write_falls_back_to_the_transport(outlet: Outlet) -> None:
     send, transport, client = outlet
     client.close()
     send(b"x")
@@ -466,10 +466,8 @@ def test_a_broken_connection_is_left_to_the_transport(outlet: Outlet) -> None:
 
 @pytest.mark.parametrize("second", ["CLIENT REPLY SKIP\r\nPING\r\n", "HELLO 3\r\nPING\r\nHELLO 2\r\n", "RESET\r\n"])
 @pytest.mark.parametrize("end", ["*x\r\n", ""])
-def test_what_came_before_a_bad_frame_or_the_end_is_run_whatever_it_had_to_wait_for(
-    port: int, second: str, end: str
-) -> None:
-    """A command that changes what comes behind it has a burst of its own, which may be put off."""
+def test_deferred_commands_before_a_protocol_error_or_eof_are_still_executed(port: int, second: str, end: str) -> None:
+    """A command that changes connection state splits the pipeline, and the remainder may be deferred."""
     for _ in range(3):
         with Wire(port) as admin, Wire(port) as other:
             admin("DEL b c d")
@@ -488,15 +486,15 @@ def test_what_came_before_a_bad_frame_or_the_end_is_run_whatever_it_had_to_wait_
 
 
 def two_on_one_shard() -> tuple[str, str]:
-    """Two keys in different slots that are on the same of three shards."""
+    """Returns two keys in different slots of the same shard, in a cluster of three shards."""
     shard_of = Topology.build([Node("n1", HOST, 1, 2, 3)], 3, 1).slots
     slots = {f"k{number}": slot_of(b"k%d" % number) for number in range(9)}
     pairs = combinations(slots, 2)
     return next((a, b) for a, b in pairs if slots[a] != slots[b] and shard_of[slots[a]] == shard_of[slots[b]])
 
 
-def test_keys_in_two_slots_of_one_shard_are_taken_only_by_a_command_that_spreads(tmp_path: Path) -> None:
-    """It must not depend on where the ring has put the slots whether a command is refused."""
+def test_only_fan_out_commands_accept_keys_in_two_slots_of_one_shard(tmp_path: Path) -> None:
+    """Whether a command is rejected must not depend on how slots are assigned to shards."""
     a, b = two_on_one_shard()
     with respkv(tmp_path, "--cluster-shards", "3") as port, Wire(port) as wire:
         assert wire(f"MSET {a} 1 {b} 2") == b"OK"
@@ -507,8 +505,8 @@ def test_keys_in_two_slots_of_one_shard_are_taken_only_by_a_command_that_spreads
         assert wire(f"DEL {{{a}}} {b}") == 2
 
 
-def test_what_concerns_all_clients_concerns_one_that_has_just_come() -> None:
-    """Between its being made and its being admitted a turn may pass, and in it a pause may begin."""
+def test_a_pause_applies_to_a_client_that_is_still_connecting() -> None:
+    """A pause can begin between the creation of the connection object and `connection_made`."""
     registry, access = MagicMock(slow_path_reasons=0), MagicMock(open=True)
     registry.admit.return_value = None
     connection = Connection(

@@ -1,4 +1,4 @@
-"""A client that sends much at once gets its share of the loop and no more: on a running node, and of many clients."""
+"""Tests that a client with a long pipeline gets only its share of the event loop and cannot starve others."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 
 
 @pytest.mark.parametrize("command", ["DEBUG DIGEST", "INFO everything", "CONFIG GET *", "MEMORY STATS"])
-def test_a_client_is_served_while_another_has_thousands_of_dear_commands(port: int, command: str) -> None:
+def test_a_client_is_served_while_another_pipelines_thousands_of_expensive_commands(port: int, command: str) -> None:
     name = "cmdstat_" + command.lower().partition(" ")[0]
     with Wire(port) as one, Wire(port) as other:
         other("CONFIG RESETSTAT")
@@ -37,7 +37,7 @@ def test_a_client_is_served_while_another_has_thousands_of_dear_commands(port: i
         assert [type(one.reply()) for _ in range(20)] == [type(first)] * 20
 
 
-def test_replies_stay_in_order_and_nothing_is_lost_or_done_twice(port: int) -> None:
+def test_a_long_pipeline_executes_each_command_once_and_in_order(port: int) -> None:
     with Wire(port) as wire:
         wire("SET n 0")
         commands = [line for number in range(3000) for line in ("INCR n", "RANDOMKEY", f"ECHO {number}", "GET n")]
@@ -49,7 +49,7 @@ def test_replies_stay_in_order_and_nothing_is_lost_or_done_twice(port: int) -> N
             assert wire.reply() == b"%d" % (number + 1)
 
 
-def test_writes_of_a_long_pipeline_do_not_pile_up_before_those_of_others(port: int) -> None:
+def test_a_long_pipeline_has_a_bounded_number_of_writes_in_flight(port: int) -> None:
     with Wire(port) as one, Wire(port) as other:
         one("SET n 0")
         one.send(*["INCR n"] * 20_000)
@@ -61,7 +61,7 @@ def test_writes_of_a_long_pipeline_do_not_pile_up_before_those_of_others(port: i
             assert done - at_once <= SEGMENTS_IN_FLIGHT_MAX * SEGMENT_COMMANDS
 
 
-def test_a_client_that_ends_in_the_middle_gets_all_its_replies(port: int) -> None:
+def test_a_client_that_quits_or_half_closes_gets_all_its_replies(port: int) -> None:
     with Wire(port) as wire:
         wire.send(*["DEBUG DIGEST"] * 500, "QUIT")
         assert wire.rest().endswith(b"+OK\r\n")
@@ -71,7 +71,7 @@ def test_a_client_that_ends_in_the_middle_gets_all_its_replies(port: int) -> Non
         assert wire.rest().count(b"\r\n") == 500
 
 
-def test_one_that_goes_away_in_the_middle_leaves_nothing_behind(port: int) -> None:
+def test_the_pipeline_of_a_disconnected_client_is_discarded(port: int) -> None:
     with Wire(port) as wire:
         wire.send(*["DEBUG DIGEST"] * MANY)
         assert wire.reply()
@@ -82,7 +82,7 @@ def test_one_that_goes_away_in_the_middle_leaves_nothing_behind(port: int) -> No
 
 
 class Client:
-    """One that has always more, and uses its share whole."""
+    """A stub client that always has more commands and uses its whole time slice."""
 
     def __init__(self, shares: Shares, order: list[Client]) -> None:
         self._shares, self._order = shares, order
@@ -94,7 +94,7 @@ class Client:
         self._shares.put_off(cast("Any", self))
 
 
-def test_of_many_clients_each_has_its_turn() -> None:
+def test_deferred_clients_are_served_round_robin() -> None:
     woken: list[bool] = []
     shares = Shares(lambda: woken.append(True))
     order: list[Client] = []
@@ -111,13 +111,13 @@ def test_of_many_clients_each_has_its_turn() -> None:
     assert shares.until(5.0) <= 5.0
 
 
-def test_who_begins_has_a_whole_share_so_that_a_short_pipeline_is_not_cut() -> None:
+def test_a_client_gets_a_full_time_slice_so_that_a_short_pipeline_is_not_split() -> None:
     shares = Shares(lambda: None)
     shares.spent_s = TURN_S - SHARE_S / 1000
     assert shares.until(5.0) == 5.0 + SHARE_S
 
 
-def test_a_fault_costs_its_client_and_no_other() -> None:
+def test_an_exception_affects_only_its_own_client() -> None:
     class Faulty:
         def resume(self, reason: int) -> None:
             raise ValueError("a fault")

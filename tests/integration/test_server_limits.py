@@ -1,4 +1,4 @@
-"""maxmemory, clients' buffers, DEBUG's permission and CONFIG REWRITE, on running nodes."""
+"""Tests maxmemory, disk headroom, client buffer limits, DEBUG permissions and CONFIG REWRITE on running nodes."""
 
 from __future__ import annotations
 
@@ -61,12 +61,12 @@ OOM = "OOM command not allowed when used memory > 'maxmemory'."
     ],
 )
 @pytest.mark.parametrize("maxmemory", ["0", "1"])
-def test_a_disk_that_fills_up_refuses_what_removes_last_alone_and_in_transactions(
+def test_a_filling_disk_rejects_deletes_last_also_in_transactions(
     wire: Wire, tmp_path: Path, share: float, taken: list[str], refused: list[str], maxmemory: str
 ) -> None:
     fill(wire, 10)
     usual = wire("CONFIG GET disk-headroom-bytes")[1]  # type: ignore[index]
-    wire(f"CONFIG SET maxmemory {maxmemory}")  # a full memory lets nothing through that a full disk refuses
+    wire(f"CONFIG SET maxmemory {maxmemory}")  # exceeding maxmemory must not bypass the disk check
     wire(f"CONFIG SET disk-headroom-bytes {int(shutil.disk_usage(tmp_path).free / share)}")
     try:
         eventually(lambda: str(wire("SET a 1")).startswith("MISCONF "))
@@ -89,7 +89,7 @@ def test_a_disk_that_fills_up_refuses_what_removes_last_alone_and_in_transaction
         wire("ACL DELUSER late")
 
 
-def test_without_eviction_what_may_grow_is_refused_and_the_rest_goes_on(wire: Wire) -> None:
+def test_noeviction_rejects_only_commands_that_may_use_more_memory(wire: Wire) -> None:
     fill(wire, 100)
     assert wire("CONFIG SET maxmemory 1000") == b"OK"
     for line in ("SET a 1", "INCR n", "APPEND key:1 x", "MSET a 1 b 2", "SETRANGE key:1 5 x"):
@@ -107,7 +107,7 @@ def test_without_eviction_what_may_grow_is_refused_and_the_rest_goes_on(wire: Wi
     eventually(lambda: wire("SET a 1") == b"OK")
 
 
-def test_info_tells_for_how_long_keys_took_more_than_the_limit(wire: Wire) -> None:
+def test_info_reports_the_time_spent_above_maxmemory(wire: Wire) -> None:
     def exceeded_ms() -> tuple[int, int]:
         stats = info(wire, "stats")
         return int(stats["total_eviction_exceeded_time"]), int(stats["current_eviction_exceeded_time"])
@@ -125,7 +125,7 @@ def test_info_tells_for_how_long_keys_took_more_than_the_limit(wire: Wire) -> No
     assert exceeded_ms() == (0, 0)
 
 
-def test_raising_the_limit_lets_writes_in_again(wire: Wire) -> None:
+def test_raising_maxmemory_allows_writes_again(wire: Wire) -> None:
     fill(wire, 10)
     wire("CONFIG SET maxmemory 1")
     assert str(wire("SET a 1")) == OOM
@@ -133,22 +133,22 @@ def test_raising_the_limit_lets_writes_in_again(wire: Wire) -> None:
     assert wire("SET a 1") == b"OK"
 
 
-def test_eviction_brings_memory_below_the_limit_and_keeps_what_is_used(wire: Wire) -> None:
+def test_lru_eviction_gets_below_the_limit_and_keeps_recent_keys(wire: Wire) -> None:
     fill(wire, 400)
-    time.sleep(1.1)  # writes are told apart by the second
+    time.sleep(1.1)  # write times have a resolution of one second
     fill(wire, 100, 400)
     limit = int(info(wire, "memory")["used_memory_keys"]) * 3 // 4
     wire(f"CONFIG SET maxmemory {limit} maxmemory-policy allkeys-lru maxmemory-samples 64")
     eventually(lambda: int(info(wire, "memory")["used_memory_keys"]) <= limit)
     assert wire("SET one-more 1") == b"OK"
-    wire("CONFIG SET maxmemory 0")  # the memory is estimated, and at another look one more key might go
+    wire("CONFIG SET maxmemory 0")  # memory use is an estimate, so another pass could evict one more key
     left = {number for number in range(500) if wire(f"EXISTS key:{number}")}
     assert left >= set(range(400, 500))
     assert 300 <= len(left) < 400
     assert int(info(wire, "stats")["evicted_keys"]) == 500 - len(left)
 
 
-def test_volatile_policies_evict_nothing_else_and_refuse_when_that_is_gone(wire: Wire) -> None:
+def test_volatile_policies_evict_only_keys_with_a_ttl_and_then_reject_writes(wire: Wire) -> None:
     fill(wire, 100)
     fill(wire, 100, 100, b"EX", b"1000")
     wire("CONFIG SET maxmemory 1000 maxmemory-policy volatile-random")
@@ -169,7 +169,7 @@ def test_object_freq_and_idletime_follow_the_policy(wire: Wire) -> None:
     assert "LFU maxmemory policy is selected" in str(wire("OBJECT IDLETIME k"))
 
 
-def test_how_uses_are_counted_can_be_set(wire: Wire) -> None:
+def test_lfu_log_factor_controls_the_frequency_counter(wire: Wire) -> None:
     wire("CONFIG SET maxmemory-policy allkeys-lfu lfu-log-factor 0 lfu-decay-time 0")
     wire("SET k v")
     for _ in range(300):
@@ -179,11 +179,11 @@ def test_how_uses_are_counted_can_be_set(wire: Wire) -> None:
     wire("SET other v")
     for _ in range(300):
         wire("GET other")
-    assert wire("OBJECT FREQ other") == 6  # the first use above that of a new key always counts
+    assert wire("OBJECT FREQ other") == 6  # the first access to a new key always counts
     wire("CONFIG SET maxmemory-policy noeviction lfu-log-factor 10 lfu-decay-time 1")
 
 
-def test_more_clients_than_the_system_has_files_for_are_refused(wire: Wire) -> None:
+def test_maxclients_above_the_descriptor_limit_is_rejected(wire: Wire) -> None:
     refused = str(wire("CONFIG SET timeout 9 maxclients 4294967295"))
     assert "operating system is not able to handle the specified number of clients, try with " in refused
     most = int(refused.rpartition(" ")[2])
@@ -193,14 +193,14 @@ def test_more_clients_than_the_system_has_files_for_are_refused(wire: Wire) -> N
     wire("CONFIG SET maxclients 10000")
 
 
-def test_the_longest_keepalive_that_the_system_has_is_taken_for_longer_ones(wire: Wire, port: int) -> None:
+def test_tcp_keepalive_is_clamped_to_the_system_maximum(wire: Wire, port: int) -> None:
     wire("CONFIG SET tcp-keepalive 2147483647")
     with Wire(port) as other:
         assert other("PING") == b"PONG"
     wire("CONFIG SET tcp-keepalive 300")
 
 
-def test_replicas_agree_after_evictions_and_every_node_refuses_for_a_full_shard(tmp_path: Path) -> None:
+def test_replicas_agree_after_eviction_and_every_node_rejects_writes_to_a_full_shard(tmp_path: Path) -> None:
     with respkv_cluster(tmp_path, 3, shards=3, replicas=2) as ports:
         wires = [Wire(port) for port in ports]
         fill(wires[0], 600)
@@ -229,21 +229,22 @@ def test_replicas_agree_after_evictions_and_every_node_refuses_for_a_full_shard(
 # --- clients ---
 
 
-def test_a_client_above_the_soft_limit_is_closed_after_its_time(wire: Wire, port: int) -> None:
+def test_a_client_above_the_soft_output_limit_is_eventually_disconnected(wire: Wire, port: int) -> None:
     wire([b"SET", b"k", b"x" * 1_000_000])
-    wire([b"CONFIG", b"SET", b"client-output-buffer-limit", b"normal 0 1mb 1"])  # whoever has as much gets no more
+    # a soft limit of 1 MB for one second
+    wire([b"CONFIG", b"SET", b"client-output-buffer-limit", b"normal 0 1mb 1"])
     assert wire("CONFIG GET client-output-buffer-limit") == [
         b"client-output-buffer-limit",
         b"normal 0 1048576 1 slave 268435456 67108864 60 pubsub 33554432 8388608 60",
     ]
     with Wire(port) as slow:
         slow("CLIENT SETNAME slow")
-        slow.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)  # so that the system takes little of it
+        slow.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)  # limits how much the kernel buffers
         slow.send(*["GET k"] * 40)
         eventually(lambda: b"name=slow" not in bytes(wire("CLIENT LIST")))  # type: ignore[call-overload]
 
 
-def test_the_largest_clients_go_when_all_together_take_too_much(wire: Wire, port: int) -> None:
+def test_maxmemory_clients_evicts_the_largest_clients(wire: Wire, port: int) -> None:
     wire([b"SET", b"k", b"x" * 1_000_000])
     with Wire(port) as spared, Wire(port) as large, Wire(port) as small:
         for client, name in ((spared, "spared"), (large, "large"), (small, "small")):
@@ -259,7 +260,7 @@ def test_the_largest_clients_go_when_all_together_take_too_much(wire: Wire, port
     assert int(info(wire, "stats")["evicted_clients"]) >= 1
 
 
-def test_what_a_client_has_queued_counts_for_it(wire: Wire, port: int) -> None:
+def test_queued_transaction_commands_count_towards_maxmemory_clients(wire: Wire, port: int) -> None:
     with Wire(port) as large:
         large("CLIENT SETNAME large")
         large("MULTI")
@@ -276,7 +277,7 @@ def test_debug_is_refused_unless_it_is_enabled(tmp_path: Path) -> None:
         directory = tmp_path / option
         directory.mkdir()
         with respkv(directory, "--enable-debug-command", option) as port, Wire(port) as wire:
-            assert len(str(wire("DEBUG DIGEST"))) > 40  # this one always
+            assert len(str(wire("DEBUG DIGEST"))) > 40  # DEBUG DIGEST is always allowed
             reply = wire("DEBUG SLEEP 0")
             assert (reply == b"OK") is allowed
             if not allowed:
@@ -284,7 +285,7 @@ def test_debug_is_refused_unless_it_is_enabled(tmp_path: Path) -> None:
                 assert str(reply).startswith("ERR DEBUG command not allowed.")
 
 
-def test_debug_set_active_expire_leaves_expired_keys_until_it_is_on_again(wire: Wire) -> None:
+def test_debug_set_active_expire_pauses_the_removal_of_expired_keys(wire: Wire) -> None:
     wire("DEBUG SET-ACTIVE-EXPIRE 0")
     before = info(wire, "stats")["expired_keys"]
     wire("SET k v PX 1")
@@ -295,7 +296,7 @@ def test_debug_set_active_expire_leaves_expired_keys_until_it_is_on_again(wire: 
     eventually(lambda: int(info(wire, "stats")["expired_keys"]) == int(before) + 1)
 
 
-def test_debug_pause_cron_leaves_to_commands_what_else_is_done_by_the_clock(wire: Wire) -> None:
+def test_debug_pause_cron_pauses_active_expiry(wire: Wire) -> None:
     wire("DEBUG PAUSE-CRON 1")
     before = info(wire, "stats")["expired_keys"]
     wire("SET k v PX 1")
@@ -308,7 +309,7 @@ def test_debug_pause_cron_leaves_to_commands_what_else_is_done_by_the_clock(wire
 # --- CONFIG REWRITE ---
 
 
-def test_config_rewrite_keeps_what_was_set_over_a_restart(tmp_path: Path) -> None:
+def test_config_rewrite_persists_changes_and_keeps_comments(tmp_path: Path) -> None:
     file = tmp_path / "respkv.toml"
     file.write_text("# ours\ntimeout = 10  # seconds\n\n[cluster]\nid = 'x'  # stays\n")
     file.chmod(0o600)
@@ -329,7 +330,7 @@ def test_config_rewrite_keeps_what_was_set_over_a_restart(tmp_path: Path) -> Non
     }  # fmt: skip
 
 
-def test_config_rewrite_without_a_file_or_with_one_that_is_broken_is_refused(tmp_path: Path) -> None:
+def test_config_rewrite_rejects_a_missing_or_invalid_file(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="running without a config file"):
         rewritten(Config(), set())
     file = tmp_path / "respkv.toml"
@@ -342,14 +343,14 @@ def test_config_rewrite_without_a_file_or_with_one_that_is_broken_is_refused(tmp
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
-def test_config_rewrite_takes_a_file_however_it_was_saved(tmp_path: Path, encoding: str) -> None:
+def test_config_rewrite_reads_utf8_and_utf16_files(tmp_path: Path, encoding: str) -> None:
     file = tmp_path / "respkv.toml"
     file.write_text("# Größe\r\ntimeout = 10\r\n", encoding=encoding, newline="")
     _, content = rewritten(replace(load(file, {}), timeout_s=20), {"timeout_s"})
     assert content.decode() == "# Größe\ntimeout = 20\n"
 
 
-def test_config_rewrite_refuses_what_the_file_cannot_hold(tmp_path: Path) -> None:
+def test_config_rewrite_rejects_values_that_are_not_utf8(tmp_path: Path) -> None:
     file = tmp_path / "respkv.toml"
     file.write_text("timeout = 10\n")
     config = replace(load(file, {}), requirepass=b"\xff".decode(errors="surrogateescape"))

@@ -1,4 +1,4 @@
-"""What terminals, service managers and log rotation send, to real processes."""
+"""Tests how real processes handle the signals sent by terminals, service managers and log rotation."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.running import ROOT, Wire, eventually, free_ports
 
 LIVED_THROUGH = ("HUP", "USR1", "USR2", "ALRM", "PIPE", "WINCH", "CHLD")
 
-# A node that has much to read when it starts.
+# Runs a node whose startup is slow, as if it had much data to load.
 SLOW = """
 import sys, time
 from respkv.cli import main
@@ -29,7 +29,7 @@ def read_much(self, directory):
 Node._make_core = read_much
 sys.exit(main(sys.argv[1:]))
 """
-# A node that has clients to wait for when it stops.
+# Runs a node whose shutdown waits for busy clients.
 BUSY = """
 import sys
 from respkv.cli import main
@@ -53,7 +53,7 @@ def port() -> int:
 
 @pytest.fixture
 def start(tmp_path: Path, environ: dict[str, str], port: int) -> Iterator[Start]:
-    """Starts a node by `python OPTIONS server`; its output goes to tmp_path/out."""
+    """Yields a function that runs `python OPTIONS server` with its output in tmp_path/out."""
     started = []
 
     def run(*python: str) -> subprocess.Popen[str]:
@@ -88,7 +88,7 @@ def test_a_node_survives_signals_that_do_not_ask_it_to_stop(start: Start, tmp_pa
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_node_that_is_still_reading_its_files_ends_at_once(number: int, start: Start, tmp_path: Path) -> None:
+def test_a_node_that_is_still_loading_exits_immediately_on_a_signal(number: int, start: Start, tmp_path: Path) -> None:
     process = start("-c", SLOW)
     eventually(lambda: said(tmp_path, "reading"))
     assert (tmp_path / "data" / "respkv.pid").read_text() == f"{process.pid}\n"
@@ -98,7 +98,7 @@ def test_a_node_that_is_still_reading_its_files_ends_at_once(number: int, start:
     assert not said(tmp_path, "Traceback")
 
 
-def test_who_insists_with_ctrl_c_does_not_wait_for_clients(start: Start, tmp_path: Path) -> None:
+def test_a_second_ctrl_c_exits_without_waiting_for_clients(start: Start, tmp_path: Path) -> None:
     process = start("-c", BUSY)
     eventually(lambda: said(tmp_path, "node_started"))
     process.send_signal(signal.SIGINT)
@@ -110,7 +110,7 @@ def test_who_insists_with_ctrl_c_does_not_wait_for_clients(start: Start, tmp_pat
 
 @pytest.fixture
 def data(tmp_path: Path) -> Iterator[Path]:
-    """The directory of a cluster with one node, which does not outlive the test."""
+    """Yields the directory of a single-node cluster and kills the node after the test."""
     yield tmp_path / "data"
     pid = running_pid(tmp_path / "data" / "node-1")
     if pid is not None:
@@ -118,14 +118,16 @@ def data(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("closed", ["its terminal is closed", "nobody reads what it says"])
-def test_the_nodes_of_a_cluster_stop_in_order_when(closed: str, data: Path, environ: dict[str, str], port: int) -> None:
+def test_cluster_nodes_shut_down_cleanly_after_the_terminal_or_stdout_is_closed(
+    closed: str, data: Path, environ: dict[str, str], port: int
+) -> None:
     command = [sys.executable, "-m", "respkv", "cluster", str(data), "--nodes", "1", "--port", str(port)]
     log = data / "node-1" / "respkv.log"
     if closed.startswith("its"):
-        heard = partial(signal.signal, signal.SIGHUP, signal.SIG_DFL)  # also where the tests run under nohup
+        heard = partial(signal.signal, signal.SIGHUP, signal.SIG_DFL)  # SIGHUP is ignored under nohup
         terminal = pexpect.spawn(command[0], command[1:], env=environ, timeout=60, use_poll=True, preexec_fn=heard)
         terminal.expect("Ctrl-C stops")
-        terminal.ptyproc.fileobj.close()  # as a terminal emulator does: the system sends SIGHUP
+        terminal.ptyproc.fileobj.close()  # like closing a terminal window: the kernel sends SIGHUP
         terminal.closed, terminal.child_fd, terminal.ptyproc.closed = True, -1, True
         eventually(lambda: not terminal.isalive())
     else:

@@ -1,4 +1,4 @@
-"""Commands that take long: others go on meanwhile, and the shard keeps its leader."""
+"""Tests that reads continue and the shard keeps its leader while a slow command runs."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def client(cluster: TestCluster, request: pytest.FixtureRequest) -> Iterator[red
     for each in cluster.nodes:
         each.client().config_set("busy-reply-threshold", 5000)
     yield client
-    with contextlib.suppress(redis.ResponseError):  # what a test that failed has left
+    with contextlib.suppress(redis.ResponseError):  # kills any script left by a failed test
         client.script_kill()
 
 
@@ -42,7 +42,7 @@ def pool() -> Iterator[ThreadPoolExecutor]:
 
 
 def running(client: redis.Redis) -> Any:
-    """What FUNCTION STATS tells of the script that runs; None if there is none."""
+    """Returns the running script as reported by FUNCTION STATS, or None."""
     _, script, *_ = client.execute_command("FUNCTION STATS")
     return None if script is None else dict(zip(script[::2], script[1::2], strict=True))
 
@@ -57,7 +57,7 @@ def begun(client: redis.Redis, pool: ThreadPoolExecutor, run: Callable[[], Any])
     return future
 
 
-def test_others_read_the_state_before_it(client: redis.Redis, pool: ThreadPoolExecutor) -> None:
+def test_reads_during_a_script_see_the_state_before_it(client: redis.Redis, pool: ThreadPoolExecutor) -> None:
     client.set("a", "before")
     client.rpush("list", "before")
     script = begun(client, pool, lambda: client.eval("redis.call('RPUSH', 'list', 'x') " + LOOP, 1, "a"))
@@ -78,7 +78,9 @@ def test_others_read_the_state_before_it(client: redis.Redis, pool: ThreadPoolEx
     assert client.mget("a", "b") == [b"before", b"1"]
 
 
-def test_writes_hear_that_it_is_busy(cluster: TestCluster, client: redis.Redis, pool: ThreadPoolExecutor) -> None:
+def test_writes_get_busy_after_the_time_limit(
+    cluster: TestCluster, client: redis.Redis, pool: ThreadPoolExecutor
+) -> None:
     for node in cluster.nodes:
         node.client().config_set("lua-time-limit", 300)
     with pytest.raises(redis.ResponseError, match="NOTBUSY"):
@@ -104,7 +106,7 @@ def test_writes_hear_that_it_is_busy(cluster: TestCluster, client: redis.Redis, 
     assert client.set("b", "1")
 
 
-def test_scripts_that_came_with_a_long_one_are_run_behind_it(cluster: TestCluster, client: redis.Redis) -> None:
+def test_scripts_pipelined_after_a_slow_script_run_in_order(cluster: TestCluster, client: redis.Redis) -> None:
     for node in cluster.nodes:
         node.client().config_set("lua-time-limit", 50)
     pipe = client.pipeline(transaction=False)
@@ -114,7 +116,7 @@ def test_scripts_that_came_with_a_long_one_are_run_behind_it(cluster: TestCluste
     assert pipe.execute() == [1, 2, 3, 4]
 
 
-def test_a_function_is_killed_as_such(client: redis.Redis, pool: ThreadPoolExecutor) -> None:
+def test_only_function_kill_stops_a_function(client: redis.Redis, pool: ThreadPoolExecutor) -> None:
     client.function_load("#!lua name=lib\nredis.register_function('f', function() while true do end end)", replace=True)
     function = begun(client, pool, lambda: client.fcall("f", 0))
     assert running(client)[b"name"] == b"f"
@@ -125,7 +127,9 @@ def test_a_function_is_killed_as_such(client: redis.Redis, pool: ThreadPoolExecu
         function.result(10)
 
 
-def test_a_script_of_some_seconds_ends_well(cluster: TestCluster, client: redis.Redis) -> None:
+def test_a_script_of_several_seconds_completes_without_a_leader_change(
+    cluster: TestCluster, client: redis.Redis
+) -> None:
     term = cluster.leader(0)
     script = "local n = 0 for i = 1, 3e8 do n = n + 1 end redis.call('SET', KEYS[1], n) return 1"
     assert client.eval(script, 1, "a") == 1
@@ -133,10 +137,10 @@ def test_a_script_of_some_seconds_ends_well(cluster: TestCluster, client: redis.
     assert cluster.leader(0) is term
 
 
-def test_a_new_leader_runs_a_script_that_the_old_one_was_told_to_leave(
+def test_a_script_interrupted_by_failover_runs_once_on_the_new_leader(
     cluster: TestCluster, client: redis.Redis, pool: ThreadPoolExecutor
 ) -> None:
-    """Whichever node the script came from hears in time that the old leader has given it up."""
+    """The node that received the script learns before the timeout that the old leader has abandoned it."""
     leader = cluster.leader(0)
     heir = next(node for node in cluster.nodes if node is not leader and node.port != port_of(client))
     script = "local n = 0 for i = 1, 1e8 do n = n + 1 end return redis.call('INCR', KEYS[1])"

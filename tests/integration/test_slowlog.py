@@ -1,4 +1,4 @@
-"""The slow log, by itself and through SLOWLOG on a running node."""
+"""Tests the slow log, in isolation and through SLOWLOG on a running node."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_the_newest_entries_are_kept_and_their_ids_never_repeat() -> None:
     assert (entry.id, entry.micros, entry.address, entry.name) == (5, 250_000, b"1.2.3.4:5", b"me")
 
 
-def test_a_shorter_log_keeps_the_newest() -> None:
+def test_reducing_the_length_keeps_the_newest_entries() -> None:
     log = Slowlog(5)
     for number in range(5):
         log.add([b"%d" % number], 1.0, "", b"")
@@ -67,11 +67,11 @@ def test_long_commands_are_trimmed_as_in_redis() -> None:
         ("SET auth secret", "SET auth secret"),
     ],
 )
-def test_what_is_secret_is_not_shown(line: str, shown: str) -> None:
+def test_secrets_are_redacted(line: str, shown: str) -> None:
     assert b" ".join(redacted(line.encode().split())).decode() == shown
 
 
-def test_what_is_very_slow_is_told_by_name_in_the_log_at_most_once_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_very_slow_commands_are_logged_by_name_at_most_once_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
     timekeeper, now = Timekeeper(Stats()), 100.0
     monkeypatch.setattr(Clock, "now", lambda: now)
     timekeeper.configure(Config())
@@ -82,7 +82,7 @@ def test_what_is_very_slow_is_told_by_name_in_the_log_at_most_once_a_second(monk
         now += TELL_EVERY_S
         timekeeper.applied_slowly("n2", [b"SET", b"secret", b"secret"], 2.0)
     slow = {"event": "slow_command", "log_level": "warning"}
-    assert events == [  # nothing of the arguments
+    assert events == [  # the arguments must not appear
         slow | {"command": "get", "took_ms": 250, "address": "1.2.3.4:5", "untold_before": 0},
         slow | {"command": "set", "took_ms": 2000, "address": "node n2", "untold_before": 2},
     ]
@@ -92,7 +92,7 @@ def test_what_is_very_slow_is_told_by_name_in_the_log_at_most_once_a_second(monk
 @pytest.fixture(scope="module")
 def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
     with respkv(tmp_path_factory.mktemp("node"), "--slowlog-log-slower-than", "-1") as port:
-        with Wire(port) as wire:  # what no shard leads yet would be logged where it waits, and where it is applied
+        with Wire(port) as wire:  # without a leader, a command would be logged both when queued and when applied
             eventually(lambda: b"shards_led:1\r\n" in bytes(wire("INFO respkv")))  # type: ignore[call-overload]
         yield port
 
@@ -112,7 +112,7 @@ def commands(wire: Wire, count: int = -1) -> list[bytes]:
 
 
 def test_each_command_is_logged_once_when_every_command_is_slow(wire: Wire) -> None:
-    """Reads, writes, plain ones and others, alone and in one pipeline."""
+    """Covers reads, plain writes, other writes and commands without keys."""
     wire("CONFIG SET slowlog-log-slower-than 0")
     lines = ["SET k 1", "GET k", "get k", "INCR k", "STRLEN k", "DEL k", "PING"]
     for line in lines:
@@ -123,8 +123,8 @@ def test_each_command_is_logged_once_when_every_command_is_slow(wire: Wire) -> N
 
 
 @pytest.mark.parametrize("queued", [("GET k", "STRLEN k"), ("SET k 1", "GET k")])
-def test_a_transaction_is_logged_as_a_whole(wire: Wire, queued: tuple[str, str]) -> None:
-    """Whether it writes, or only reads and needs no entry in the log."""
+def test_a_transaction_is_logged_as_one_entry(wire: Wire, queued: tuple[str, str]) -> None:
+    """This also holds for a read-only transaction, which needs no Raft entry."""
     wire("CONFIG SET slowlog-log-slower-than 0")
     for line in ("MULTI", *queued, "EXEC"):
         wire(line)
@@ -133,14 +133,14 @@ def test_a_transaction_is_logged_as_a_whole(wire: Wire, queued: tuple[str, str])
     assert commands(wire) == [b"EXEC ... (a transaction as a whole)", b"MULTI", end]
 
 
-def test_the_reads_of_a_transaction_that_are_fast_are_not_logged(wire: Wire) -> None:
+def test_a_fast_read_only_transaction_is_not_logged(wire: Wire) -> None:
     wire("CONFIG SET slowlog-log-slower-than 10000000")
     for line in ("MULTI", "GET k", "EXEC"):
         wire(line)
     assert wire("SLOWLOG LEN") == 0
 
 
-def test_only_what_takes_longer_is_logged_with_who_sent_it(wire: Wire) -> None:
+def test_only_commands_above_the_threshold_are_logged_with_their_client(wire: Wire) -> None:
     wire("CLIENT SETNAME somebody")
     wire("CONFIG SET slowlog-log-slower-than 50000")
     wire("PING")
@@ -163,6 +163,6 @@ def test_a_write_that_is_slow_to_apply_is_logged(wire: Wire) -> None:
     assert b"BITOP AND {t}c {t}a {t}b" in commands(wire)
 
 
-def test_off_nothing_is_logged(wire: Wire) -> None:
+def test_a_disabled_slow_log_records_nothing(wire: Wire) -> None:
     wire("DEBUG SLEEP 0.05")
     assert wire("SLOWLOG LEN") == 0

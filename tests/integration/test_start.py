@@ -1,4 +1,4 @@
-"""A start: a server loads what it needs, and its flags mean the same to both who read them."""
+"""Tests server startup: it imports only what it needs, and its fast flag parser agrees with the full CLI parser."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ TELLING = (
     "import atexit, sys; atexit.register(lambda: print(*sys.modules)); from respkv.cli import main; sys.exit(main())"
 )
 OF_OTHERS = {
-    "cyclopts", "respkv.cli.commands", "respkv.cli.status", "respkv.admin.client",  # what a person asks for
-    "prometheus_client", "wsgiref", "http", "email", "respkv.server.metrics.prometheus",  # the endpoint for metrics
+    "cyclopts", "respkv.cli.commands", "respkv.cli.status", "respkv.admin.client",  # interactive commands
+    "prometheus_client", "wsgiref", "http", "email", "respkv.server.metrics.prometheus",  # the metrics endpoint
     "tomlkit", "respkv.config.rewrite",  # CONFIG REWRITE
     "multiprocessing", "hypothesis", "pytest", "unittest",
 }  # fmt: skip
 
 
-def test_a_server_imports_nothing_that_only_others_need(tmp_path: Path) -> None:
+def test_server_startup_imports_no_optional_modules(tmp_path: Path) -> None:
     port = free_ports(1)
     command = [sys.executable, "-c", TELLING, "server", "--dir", str(tmp_path), "--port", str(port)]
     environ = os.environ | {"PYTHONPATH": str(ROOT)}
@@ -58,7 +58,9 @@ def test_a_server_imports_nothing_that_only_others_need(tmp_path: Path) -> None:
         (["--", "--port", "1"], False),
     ],
 )
-def test_flags_mean_the_same_whoever_reads_them(words: list[str], plain: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_fast_flag_parser_agrees_with_the_full_parser(
+    words: list[str], plain: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     understood: list[Mapping[str, str]] = []
     monkeypatch.setattr(server, "run", lambda flags: understood.append(flags) or 0)
     commands.run(["server", *words])

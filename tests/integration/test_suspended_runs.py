@@ -1,4 +1,4 @@
-"""What happens beside a suspended run: it is abandoned, settings change, scripts are killed."""
+"""Tests what can happen while an execution is suspended: it is abandoned, settings change, or a script is killed."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SLOW = "for i = 1, 3e7 do end"
 
 
 @pytest.mark.parametrize("name", [b"RPUSH", b"SADD", b"ZADD", b"HSET"])
-def test_a_run_abandoned_at_any_suspension_point_leaves_nothing_visible(tmp_path: Path, name: bytes) -> None:
+def test_an_execution_abandoned_at_any_suspension_point_leaves_nothing_visible(tmp_path: Path, name: bytes) -> None:
     """The command makes a small collection large, so that `Db.end` is suspended too, before it reaches `queue`."""
     runs = [Ops([[name, b"key", *(b"%d" % number for number in range(10, 3010))], [b"RPUSH", b"queue", b"new"]])]
     with leading(tmp_path) as leader:
@@ -43,7 +43,7 @@ def test_a_run_abandoned_at_any_suspension_point_leaves_nothing_visible(tmp_path
 
 @pytest.mark.parametrize("line", ["object freq k", "OBJECT FREQ k", "ttl k", "type k", "exists k", "expiretime k"])
 @pytest.mark.parametrize("database", [0, 1])
-def test_inspecting_a_key_is_no_access(tmp_path: Path, line: str, database: int) -> None:
+def test_inspecting_a_key_does_not_count_as_an_access(tmp_path: Path, line: str, database: int) -> None:
     args = sent_by(database, b"", line.encode().split())
     with leading(tmp_path) as leader:
         leader.apply(Ops([sent_by(database, b"", [b"SET", b"k", b"v"])]))
@@ -95,7 +95,7 @@ def test_the_eviction_policy_can_change_during_a_script(node: NodeProcess, befor
     assert node.call("SET", "k", "w") == b"OK"
 
 
-def test_notifications_enabled_during_a_script_tell_nothing_of_its_discarded_writes(node: NodeProcess) -> None:
+def test_notifications_enabled_during_a_script_omit_its_discarded_writes(node: NodeProcess) -> None:
     with Wire(node.port) as wire, node.client() as client, client.pubsub() as events:
         events.subscribe("__keyevent@0__:set")
         assert events.get_message(timeout=60)["type"] == "subscribe"
@@ -145,6 +145,6 @@ def test_a_script_can_call_command_info(node: NodeProcess) -> None:
 
 
 def test_a_slow_script_does_not_run_unchecked_on_a_follower(tmp_path: Path) -> None:
-    """After READONLY; the caller forwards the command to the leader, where it can be suspended and killed."""
+    """After READONLY, the caller forwards a slow script to the leader, which can suspend and kill it."""
     with leading(tmp_path) as leader, pytest.raises(TooLong):
         leader.machine.read([b"EVAL_RO", b"for i = 1, 1e9 do end", b"0"], stale=True)

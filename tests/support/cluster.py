@@ -46,7 +46,7 @@ def wait_until(condition: Callable[[], Any], what: str, timeout_s: float = START
                 return value
         except (redis.RedisError, ClientError, OSError) as error:
             last = error
-        assert time.monotonic() < deadline, f"waited {timeout_s} s in vain: {what}" + (f" ({last})" if last else "")
+        assert time.monotonic() < deadline, f"timed out after {timeout_s} s: {what}" + (f" ({last})" if last else "")
         time.sleep(POLL_S)
 
 

@@ -206,7 +206,7 @@ class Client(Caller):
 
     def put(self, token: int, value: Any) -> None:
         if token in self.answers:
-            raise Broken(f"{self.ids[token]!r} was answered twice")
+            raise Broken(f"{self.ids[token]!r} got two replies")
         self.answers[token] = value
 
     def fail(self, ok: bytes, error: RespError) -> None:
@@ -494,7 +494,7 @@ class World:
         end = self.now + seconds
         while not condition():
             if not self._events or self._events[0][0] > end:
-                raise AssertionError("it did not come to pass in time")
+                raise AssertionError("the condition did not hold before the deadline")
             self.now, _, action = heapq.heappop(self._events)
             action()
             self.check_lease()
@@ -614,7 +614,7 @@ class World:
         shard_log = node.group.log
         between = shard_log[last + 1 - shard_log.base_index : index - shard_log.base_index]
         if index != 2 and not (index > last and all(entry[0][0] == PIECE for entry in between)):
-            raise Broken(f"{node.name} applies {index} behind {last}")
+            raise Broken(f"{node.name} applies {index} after {last}")
 
     def check_elected(self, node: WorldNode) -> None:
         term = node.group.term
