@@ -1,4 +1,4 @@
-"""The storage engine: a Bitcask. One directory holds the data of one shard replica, or of whoever wants a durable dict.
+"""The storage engine, a Bitcask. One directory holds one shard replica; it also works on its own as a durable dict.
 
 from respkv.storage import Bitcask
 

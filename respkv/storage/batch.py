@@ -1,9 +1,13 @@
-"""A batch: changes that become one frame, readable before they do.
+"""A batch: a set of changes that is written as one frame and can be read before it is committed.
 
-What a batch does to a key is a *state*: `bytes` for a plain string that does not expire, a `Record` for any other value
-(`GONE` or `EXPIRED` for none; one with the `expire_ms` of a delta changes the expiry alone), a `Patch` for a long
-string that changes in part, a `LongRecord` for one that is written piece by piece. States become records when the batch
-is complete, by column.
+The batch holds one *state* per changed key:
+
+- `bytes` for a string without expiry;
+- a `Record` for any other value, `GONE` or `EXPIRED` for a deletion, or a delta `Record` that changes only the expiry;
+- a `Patch` for a partial update of a large string;
+- a `LongRecord` for a large string that is written in chunks.
+
+The states are encoded as records, column by column, when the batch is complete.
 """
 
 from __future__ import annotations
@@ -31,26 +35,28 @@ from respkv.storage.record import (
 __all__ = ["CLEAR_FIELD", "EXPIRED", "GONE", "Batch", "Columns", "Patch", "State", "is_expiry"]
 
 GONE: Final = Record(record.TOMBSTONE, 0, b"")
-EXPIRED: Final = Record(record.TOMBSTONE, 0, b"")  # another object: the two are told apart by identity
-"""What was deleted had expired: no reader could tell the difference."""
+EXPIRED: Final = Record(record.TOMBSTONE, 0, b"")  # equal to GONE, but distinguished by identity
+"""The state of a deleted key that had already expired, so that no reader can observe the deletion."""
 
 _CLEAR: Final = Record(record.CLEAR, 0, b"")
 
 DELTAS_MAX: Final = 64
-"""A chain with so many deltas gets a joined one in their place."""
+"""A chain that reaches this many deltas has them replaced by one joined delta."""
 DELTA_COST: Final = 512
-"""To read a record takes as long as to write so many bytes."""
+"""The cost of reading one record, expressed as the number of bytes that take as long to write."""
 PIECES_MAX: Final = 4096
-"""A string of which so many places have changed is written whole."""
+"""A string with more changed ranges than this is rewritten in full."""
 REWRITTEN_BYTES_MAX: Final = 1 << 30
-"""So much of what was there already is written again by one batch: it has to fit into a file."""
+"""The most existing data that one batch rewrites, because the batch must fit in one file."""
 
 _FIELDS: Final = {record.TOMBSTONE: TOMBSTONE_FIELD, record.CLEAR: CLEAR_FIELD}
 
 
 class Patch:
-    """What a batch changes of a long string: its expiry, and `pieces` of it, in order, that make it `length` bytes
-    long. `value` is the whole, in memory once somebody has asked for it."""
+    """A batch's partial update of a large string: its expiry, its new `length`, and the changed `pieces` in order.
+
+    `value` caches the complete string once it has been read.
+    """
 
     __slots__ = ("expire_ms", "length", "pieces", "value")
     type: Final = record.STRING
@@ -75,14 +81,14 @@ State = Written | Patch
 class Batch:
     """Changes to a storage engine that are applied atomically, by `Engine.append` or `Bitcask.commit`.
 
-    Reads see the batch's own changes first and the store behind them. Only the last change to each key is kept and
-    written. Nothing of the store changes before the commit; a batch that is dropped has no effect.
+    Reads see the batch's own changes first, then the engine's data. Only the last change to each key is kept and
+    written. The engine is unchanged until the commit, so a dropped batch has no effect.
 
     Attributes:
-        changes: key to `State`, for those that were written since the last `clear`.
-        cleared: buckets of which everything that was there before is gone.
-        forgot: changes were made before a `clear` and are not among `changes` any more.
-        put_bytes: of the values that were put and that `whole` has made, whatever became of them.
+        changes: the `State` of each key that was written and not removed by a later `clear`.
+        cleared: the ranges of buckets whose previous keys are all deleted.
+        forgot: whether a `clear` has removed earlier changes from `changes`.
+        put_bytes: the total size of the values that were put or that `whole` has built, even if overwritten since.
     """
 
     __slots__ = ("_clears", "_engine", "changes", "cleared", "forgot", "put_bytes")
@@ -98,11 +104,10 @@ class Batch:
     def put(
         self, key: bytes, value: bytes, type: int = record.STRING, expire_ms: int = 0, bucket: int | None = None
     ) -> None:
-        """Sets `key`; `type` is 1 for strings or the caller's own (2..254), `expire_ms` 0 for no expiry. `bucket` is
-        the key's, if the caller knows it.
+        """Sets `key`. `type` is 1 for strings or a caller-defined type (2..254), and `expire_ms` is 0 for no expiry.
 
-        Raises `ValueError` when the key or the value is too long for the format, the expiry lies before the epoch, or
-        the type is not one for values.
+        `bucket` is the key's bucket, if the caller knows it. Raises `ValueError` if the key or value is too long for
+        the format, the expiry is before the epoch, or the type is reserved.
         """
         if len(key) > KEY_BYTES_MAX or len(value) > VALUE_BYTES_MAX:
             raise ValueError("key or value too long")
@@ -113,45 +118,48 @@ class Batch:
         if not record.TOMBSTONE < type < record.CLEAR:
             raise ValueError(f"records of type {type} do not hold values")
         if expire_ms < 0:
-            raise ValueError("an expiry counts from the epoch")
+            raise ValueError("expire_ms must not be before the epoch")
         self.changes[key] = Record(type, expire_ms, value)
 
     def put_record(self, key: bytes, written: Record) -> None:
-        """Sets `key` to what is a record already, or a delta."""
+        """Sets `key` to an existing `Record`, which may be a delta."""
         self.put_bytes += len(written.value)
         self.changes[key] = written
 
     def put_strings(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        """Sets each of `keys` to the plain string beside it, as `put` does."""
+        """Sets each of `keys` to the corresponding string in `values`, without expiry."""
         if max(map(len, keys)) > KEY_BYTES_MAX or max(map(len, values)) > VALUE_BYTES_MAX:
             raise ValueError("key or value too long")
         self.put_bytes += sum(map(len, values))
         self.changes.update(zip(keys, values, strict=True))
 
     def put_encoded(self, slots: list[int], keys: list[bytes], sizes: list[int], records: bytes) -> None:
-        """Sets keys to plain strings: what `record.encode_puts(keys, values)` made of them, and their buckets."""
+        """Sets keys to strings without expiry, given their buckets and the result of `record.encode_puts`."""
         start = 0
         for key, size in zip(keys, sizes, strict=True):
             self.changes[key] = records[start + HEADER_BYTES + len(key) : start + size - TRAILER_BYTES]
             start += size
 
     def put_long(self, bucket: int, key: bytes, value: list[memoryview]) -> None:
-        """Sets `key` to the plain string that the parts of `value` make up. They are not joined: `commit_in_slices`."""
+        """Sets `key` to the concatenation of `value`, without expiry.
+
+        `commit_in_slices` writes it without joining the parts.
+        """
         self.changes[key] = LongRecord(key, value)
 
     def delete(self, key: bytes, bucket: int | None = None, *, expired: bool = False) -> bool:
-        """Removes `key`. Returns whether it was there. `expired`: for no reader."""
-        there = self.has(key, bucket)
-        if there:
+        """Removes `key` and returns whether it existed. `expired` says that it had already expired."""
+        existed = self.has(key, bucket)
+        if existed:
             self.remove(key, expired=expired)
-        return there
+        return existed
 
     def remove(self, key: bytes, *, expired: bool = False) -> None:
-        """`delete` for a key that is there."""
+        """Removes a key that is known to exist. `expired` says that it had already expired."""
         self.changes[key] = EXPIRED if expired else GONE
 
     def clear(self, key: bytes = b"") -> None:
-        """Removes every key, or those in the group of `key` (see `Bitcask`), whether the batch has put them or not."""
+        """Removes every key, or every key in the group of `key` (see `Bitcask`), including those put by this batch."""
         if key:
             bucket_of, group = self._engine.bucket_of, self._engine.group_of(key)
             kept = {each: state for each, state in self.changes.items() if bucket_of(each) not in group}
@@ -167,19 +175,18 @@ class Batch:
         return any(bucket in buckets for buckets in self.cleared)
 
     def expire(self, key: bytes, expire_ms: int) -> None:
-        """Gives `key`, which is there and was not written by the batch, another expiry and nothing else; 0 is none."""
+        """Changes only the expiry of an existing key that this batch has not written. 0 removes the expiry."""
         self.changes[key] = Record(record.STRING, delta.flagged(expire_ms, empty=True), b"")
 
     def patch(self, key: bytes) -> Patch:
-        """For a long string (see `Bitcask.measure`) that the batch has not written yet: what it changes, to be added
-        to."""
+        """Starts a partial update of a large string (see `Bitcask.measure`) that this batch has not written yet."""
         found = self._engine.measure(key, self._engine.bucket_of(key))
         assert found is not None
         self.changes[key] = patch = Patch(self.expire_of(key), found.value_bytes)
         return patch
 
     def whole(self, key: bytes, patch: Patch) -> bytearray:
-        """A long string with all that the batch has changed of it. Raises `Damaged`."""
+        """Returns the complete value of a large string with `patch` applied. Raises `Damaged`."""
         if patch.value is None:
             found = self._engine.get(key)
             assert found is not None
@@ -189,7 +196,7 @@ class Batch:
         return patch.value
 
     def get(self, key: bytes, bucket: int | None = None) -> Record | None:
-        """What is stored under `key`. Raises `Damaged`."""
+        """Returns the record of `key` as of this batch, or None if it is absent. Raises `Damaged`."""
         state = self.changes.get(key)
         if state is None:
             return self._engine.get(key, bucket) if self._reads_through(key) else None
@@ -205,7 +212,7 @@ class Batch:
         return Record(record.STRING, 0, state)
 
     def fingerprint(self, key: bytes) -> bytes:
-        """As `Bitcask.fingerprint`; of a value in parts it is no more than that it is one."""
+        """Returns the key's `Bitcask.fingerprint` as of this batch, or a fixed marker for a pending `LongRecord`."""
         if key not in self.changes:
             return self._engine.fingerprint(key) if self._reads_through(key) else b""
         if isinstance(self.changes[key], LongRecord):
@@ -220,23 +227,23 @@ class Batch:
         return self._engine.has(key, bucket) and not (self.cleared and self.is_cleared(bucket))
 
     def _reads_through(self, key: bytes) -> bool:
-        """Whether a key that is not among `changes` is as the store has it."""
+        """Whether an unchanged key is read from the engine, which is so unless this batch has cleared its bucket."""
         return not self.cleared or not self.is_cleared(self._engine.bucket_of(key))
 
     def expire_of(self, key: bytes) -> int:
-        """When `key` expires, in milliseconds since the epoch; 0 when it does not, or is absent."""
+        """Returns the expiry of `key` in Unix milliseconds; 0 if it has none or is absent."""
         state = self.changes.get(key)
         if state is None:
             return (self._engine.expiry(key) or 0) if self._reads_through(key) else 0
         return delta.expiry_of(state.expire_ms) if isinstance(state, Record | Patch) else 0
 
     def keys_in(self, bucket: int) -> Iterable[bytes]:
-        """The keys of one bucket as this batch leaves it."""
+        """Returns the keys of one bucket as of this batch."""
         keys = self.changed_in(range(bucket, bucket + 1)).get(bucket)
         return keys if keys is not None else () if self.is_cleared(bucket) else self._engine.keys_in(bucket)
 
     def changed_in(self, buckets: range) -> dict[int, list[bytes]]:
-        """For each of these buckets of which the batch changes keys, all that it leaves there."""
+        """Returns the resulting keys of each of `buckets` in which this batch changes a key."""
         found: dict[int, dict[bytes, None]] = {}
         for key, state in self.changes.items():
             bucket = self._engine.bucket_of(key)
@@ -251,7 +258,7 @@ class Batch:
         return {bucket: list(keys) for bucket, keys in found.items()}
 
     def __iter__(self) -> Iterator[bytes]:
-        """Every key as this batch leaves them, in no particular order."""
+        """Yields every key as of this batch, in no particular order."""
         for key in self._engine:
             if key not in self.changes and self._reads_through(key):
                 yield key
@@ -260,7 +267,7 @@ class Batch:
                 yield key
 
     def key_count(self, buckets: range | None = None) -> int:
-        """How many keys there are, or in these buckets, which are a group, as this batch leaves them."""
+        """Returns the number of keys as of this batch, in total or in `buckets`, which must be a group."""
         if buckets is not None:
             count = 0 if self.is_cleared(buckets.start) else self._engine.key_count(buckets)
         elif self._clears[:1] == [b""]:
@@ -270,19 +277,19 @@ class Batch:
         for key, state in self.changes.items():
             bucket = self._engine.bucket_of(key)
             if bucket not in self._engine.hidden if buckets is None else bucket in buckets:
-                was_there = self._engine.has(key, bucket) and not self.is_cleared(bucket)
-                count += (not _is_gone(state)) - was_there
+                existed = self._engine.has(key, bucket) and not self.is_cleared(bucket)
+                count += (not _is_gone(state)) - existed
         return count
 
     def __len__(self) -> int:
-        """How many changes the batch holds; 0 when committing it changes nothing but the index."""
+        """The number of changes; 0 means that a commit would only advance the index."""
         return len(self.changes) + len(self._clears)
 
-    # --- as records ---
+    # --- encoding ---
 
     def columns(self) -> Columns:
-        """The batch as it is written."""
-        keys, states = self._written()
+        """Encodes the batch for `Engine.append`."""
+        keys, states = self._resolved_states()
         buckets = list(map(self._engine.bucket_of, keys))
         if set(map(type, states)) <= {bytes}:
             return Columns(buckets, keys, *encode_puts(keys, states))  # type: ignore[arg-type]  # all are bytes
@@ -291,8 +298,8 @@ class Batch:
         return Columns(buckets, keys, *record.encode_all(keys, types, expiries, values), _fields(types, expiries))
 
     def in_parts(self) -> tuple[Columns, list[bytes | LongRecord]]:
-        """The same, with the records beside the columns, one by one: long ones are not put together."""
-        keys, states = self._written()
+        """Encodes the batch like `columns`, but returns the records as a separate list, with large ones not joined."""
+        keys, states = self._resolved_states()
         buckets = list(map(self._engine.bucket_of, keys))
         heads = [state[:2] if isinstance(state, Record) else (record.STRING, 0) for state in states]
         parts = [
@@ -302,12 +309,12 @@ class Batch:
         return Columns(buckets, keys, list(map(len, parts)), b"", _fields(*zip(*heads, strict=True))), parts
 
     def encode(self) -> tuple[bytes, list[tuple[bytes, int, int, int]]]:
-        """The frame's body, and for each key changed: (key, bucket, expire_ms, size), size 0 for a key that goes."""
+        """Returns the frame body, and (key, bucket, expire_ms, size) for each changed key; size is 0 for a deletion."""
         parts, rows = self.encode_parts()
         return b"".join(map(bytes, parts)), rows
 
     def encode_parts(self) -> tuple[list[bytes | LongRecord], list[tuple[bytes, int, int, int]]]:
-        """As `encode`, with the body in parts that are not joined."""
+        """Like `encode`, but returns the body as a list of records."""
         (buckets, keys, sizes, _, fields), parts = self.in_parts()
         rows = [
             (key, bucket, 0, 0) if field == TOMBSTONE_FIELD else (key, bucket, delta.expiry_of(field), size)
@@ -316,26 +323,27 @@ class Batch:
         ]
         return parts, rows
 
-    def _written(self) -> tuple[list[bytes], list[Written]]:
-        """The keys that get a record, and what it holds."""
+    def _resolved_states(self) -> tuple[list[bytes], list[Written]]:
+        """Returns the keys to write, clears first, and their states with each patch converted to a record."""
         changes = self.changes
         states: list[Written] = [_CLEAR] * len(self._clears)
         if Patch not in set(map(type, changes.values())):
             states += changes.values()  # type: ignore[arg-type]  # none of them is a patch
         else:
-            room = REWRITTEN_BYTES_MAX
+            budget_bytes = REWRITTEN_BYTES_MAX
             for key, state in changes.items():
                 if isinstance(state, Patch):
-                    state = self._written_of(key, state, room)
-                    room -= len(state.value)
+                    state = self._record_for_patch(key, state, budget_bytes)
+                    budget_bytes -= len(state.value)
                 states.append(state)
         return [*self._clears, *changes], states
 
-    def _written_of(self, key: bytes, patch: Patch, room: int) -> Record:
-        """What is written for a patch: a delta, one that joins all deltas of the key, or the whole string.
+    def _record_for_patch(self, key: bytes, patch: Patch, budget_bytes: int) -> Record:
+        """Returns the record to write for a patch: a delta, a delta that joins all earlier ones, or the whole string.
 
-        All deltas of a string are read with it. So they never weigh more than half of it, each `DELTA_COST` more than
-        its bytes. Only a delta is written where the whole string would need more than `room`.
+        Every read of a string also reads its deltas, so their cost (size plus `DELTA_COST` each) is kept to at most
+        half of the string's length. If the whole string would exceed `budget_bytes`, a plain delta is written
+        regardless.
         """
         pieces = delta.join(patch.pieces)
         value = delta.encode(patch.length, pieces) if patch.pieces else b""
@@ -343,10 +351,10 @@ class Batch:
             before = self._engine.sizes_of_deltas(key)
             weight = sum(before) + len(value) + DELTA_COST * (len(before) + 1)
             is_light = not patch.pieces or (2 * weight <= patch.length and len(pieces) <= PIECES_MAX)
-            if patch.length > room or (is_light and len(before) < DELTAS_MAX):
+            if patch.length > budget_bytes or (is_light and len(before) < DELTAS_MAX):
                 return Record(record.STRING, delta.flagged(patch.expire_ms, empty=not value), value)
             if is_light:
-                with suppress(delta.BadDelta):  # the whole string does without them, if it can be had
+                with suppress(delta.BadDelta):  # if the deltas are corrupt, try writing the whole string
                     pieces = delta.combine(0, [*self._engine.deltas_of(key), value])[1]
                     if len(pieces) <= PIECES_MAX:
                         value = delta.encode(patch.length, pieces)
@@ -355,7 +363,7 @@ class Batch:
 
 
 def is_expiry(state: State) -> bool:
-    """Whether it changes the expiry alone: `Batch.expire`."""
+    """Whether `state` changes only the expiry, as set by `Batch.expire`."""
     return isinstance(state, Record) and state.expire_ms < 0
 
 
@@ -368,7 +376,7 @@ def _value(state: Written) -> bytes:
 
 
 def _fields(types: Sequence[int] = (), expiries: Sequence[int] = ()) -> Sequence[int]:
-    """`Columns.fields` of records of these types and with these `expire_ms`."""
+    """Returns `Columns.fields` for records with these types and `expire_ms` values."""
     if _FIELDS.keys() & set(types):
         return [_FIELDS.get(one, expire_ms) for one, expire_ms in zip(types, expiries, strict=True)]
     return expiries if any(expiries) or set(types) != {record.STRING} else ()

@@ -1,6 +1,6 @@
-"""Many records at a time, as columns: what reads whole files must not cost more than writing them did.
+"""Parses and verifies records in bulk, as columns, so that scanning a file costs no more than writing it.
 
-Whoever goes through a data file, to hint, merge, verify or replay it, takes its records from here, verified.
+Hint generation, merges, verification and recovery all read their records through this module.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from respkv.storage import record
 from respkv.storage.record import CRC_RESIDUE, HEADER_BYTES, OVERHEAD_BYTES, PLAIN, BadRecord
 
 PIECE_BYTES = 32 << 10
-"""So much is taken apart at once: about two milliseconds' worth of the smallest records."""
+"""The bytes parsed at a time, which take about 2 ms for the smallest records."""
 LARGE_BYTES = 1 << 20
-"""Records from this size on are verified and copied off the loop."""
+"""Records of at least this size are verified and copied outside the event loop."""
 
 OFFSET_SHIFT = 12
 SIZE_MASK = 4095
@@ -32,11 +32,12 @@ _LENGTHS_AT = 9
 
 
 class Records(NamedTuple):
-    """Records that lie one behind the other.
+    """A sequence of adjacent records.
 
-    keys      the key of each
-    starts    the offset of each in its file, and the end of the last
-    specials  by position, (type, expire_ms) of those that are not strings without expiry
+    Attributes:
+        keys: the key of each record.
+        starts: the file offset of each record, followed by the end of the last one.
+        specials: (type, expire_ms) by position, for every record that is not a string without expiry.
     """
 
     keys: list[bytes]
@@ -45,16 +46,16 @@ class Records(NamedTuple):
 
     @property
     def size(self) -> int:
-        """In bytes."""
+        """The total size of the records in bytes."""
         return self.starts[-1] - self.starts[0]
 
     @property
     def is_large(self) -> bool:
-        """Whether it is one large record, which nobody has verified yet."""
+        """Whether this is a single large record, which `read_records` has not verified."""
         return len(self.keys) == 1 and self.size >= LARGE_BYTES
 
     def places(self) -> list[int]:
-        """`offset << 12 | size` of each, as in a location of the keydir."""
+        """Returns the *place* of each record: `offset << 12 | size`, a keydir location without the file number."""
         sizes = list(map(sub, self.starts[1:], self.starts))
         if sizes and max(sizes) > SIZE_MASK:
             sizes = [min(size, SIZE_MASK) for size in sizes]
@@ -70,26 +71,26 @@ class Records(NamedTuple):
 
 
 def read_records(buffer: Contents | bytes, start: int, end: int) -> Iterator[Records]:
-    """The records that fill `buffer[start:end]`, a piece at a time, verified; but a large one, alone, is for the caller
-    to verify before it believes anything about it, and before it asks for the next.
+    """Yields the verified records that fill `buffer[start:end]`, a chunk at a time.
 
-    Raises `BadRecord` for the first that is not intact or does not fit.
+    A large record is yielded alone and unverified: the caller must verify it before using it or continuing. Raises
+    `BadRecord` for the first record that is corrupt or extends beyond `end`.
     """
     while start < end:
         data = buffer[start : min(start + PIECE_BYTES, end)]
-        records = _cut(data, start)
-        if not records.keys:  # the first is longer than that, or not whole
+        records = _parse_chunk(data, start)
+        if not records.keys:  # the first record is longer than the chunk, or incomplete
             size = record.size_at(data, 0) if len(data) >= OVERHEAD_BYTES else OVERHEAD_BYTES
             if start + size > end:
                 raise BadRecord(start)
             large = size >= LARGE_BYTES
-            records = _large(buffer, start, size) if large else _cut(buffer[start : start + size], start)
+            records = _large(buffer, start, size) if large else _parse_chunk(buffer[start : start + size], start)
         yield records
         start = records.starts[-1]
 
 
 def read_all(buffer: Contents | bytes, start: int, end: int) -> list[Records]:
-    """`read_records` with every record verified."""
+    """Returns the records that fill `buffer[start:end]`, all verified, including large ones. Raises `BadRecord`."""
     found = []
     for records in read_records(buffer, start, end):
         if records.is_large and not record.intact(buffer, records.starts[0], records.size):
@@ -98,8 +99,8 @@ def read_all(buffer: Contents | bytes, start: int, end: int) -> list[Records]:
     return found
 
 
-def _cut(data: bytes, at: int) -> Records:
-    """The whole records at the beginning of `data`, which lies at offset `at` of its file. Raises `BadRecord`."""
+def _parse_chunk(data: bytes, at: int) -> Records:
+    """Parses the complete records at the start of `data`, whose file offset is `at`. Raises `BadRecord`."""
     starts: list[int] = []
     key_ends: list[int] = []
     unpack, end, last = _LENGTHS.unpack_from, len(data), len(data) - OVERHEAD_BYTES
@@ -126,7 +127,7 @@ def _cut(data: bytes, at: int) -> Records:
 
 
 def row_at(buffer: Contents | bytes, at: int, offset: int, size: int) -> Row:
-    """The row of the record at `buffer[at:]`, which has `size` bytes and lies at `offset` of its file."""
+    """Returns the row of the record at `buffer[at:]`, given its file `offset` and its `size`."""
     record_type, expire_ms, key_bytes, _ = record.header_at(buffer, at)
     return record_type, expire_ms, buffer[at + HEADER_BYTES : at + HEADER_BYTES + key_bytes], offset, size
 

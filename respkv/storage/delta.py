@@ -1,23 +1,23 @@
-"""The format of deltas: records that change a part of a key's *base*, its last complete value.
+"""The format of deltas: records that change part of a key's *base*, which is its last complete value.
 
-A delta is a record whose field `expire_ms` is negative. The complement of that is the expiry that the key has with it,
-61 bits, and two flags above them:
+A delta is a record whose `expire_ms` field is negative. The bitwise complement of the field holds the key's new expiry
+in its low 61 bits, and two flags:
 
-| bit | flag   | meaning                                                                                               |
-| --- | ------ | ----------------------------------------------------------------------------------------------------- |
-| 61  | joined | it stands for all deltas before it, and builds on the base alone                                      |
-| 62  | empty  | it has no value: it changes the expiry alone, and the next delta, which has its own, takes its place  |
+| bit | flag   | meaning                                                                                  |
+| --- | ------ | ---------------------------------------------------------------------------------------- |
+| 61  | joined | the delta replaces all earlier deltas and applies directly to the base                   |
+| 62  | empty  | the delta has no value and changes only the expiry; the next delta supersedes it         |
 
-A delta without flags builds on the record before it. So all of a chain's records are in use until the next base.
+A delta without flags applies to the preceding record, so all records of a chain stay live until the next base.
 
-The value of a delta of a string:
+The value of a string's delta:
 
-| bytes | field  | meaning                                                         |
-| ----- | ------ | --------------------------------------------------------------- |
-| 4     | length | u32, of the whole string with this delta; it never gets shorter |
-| 4     | offset | u32, of a piece; what lies between pieces and was not there is zeros |
-| 4     | size   | u32, of the piece                                               |
-| size  | piece  | and so on, in order: later pieces win                           |
+| bytes | field  | meaning                                                                      |
+| ----- | ------ | ---------------------------------------------------------------------------- |
+| 4     | length | u32, the string's length after this delta; it never decreases                |
+| 4     | offset | u32, the offset of a piece; new bytes that no piece covers are zero          |
+| 4     | size   | u32, the size of the piece                                                   |
+| size  | piece  | the new bytes; offset, size and piece repeat, and later pieces overwrite     |
 
 All integers are little endian.
 """
@@ -30,13 +30,13 @@ from operator import itemgetter
 from struct import Struct
 
 EXPIRY_MAX = (1 << 61) - 1
-"""The latest expiry that a delta can have."""
+"""The latest expiry that fits in a delta."""
 
 JOINED = 1 << 61
 EMPTY = 1 << 62
 
 Piece = tuple[int, bytes]
-"""Offset and bytes."""
+"""A changed range of a string: its offset and its new bytes."""
 
 _LENGTH = Struct("<I")
 _PIECE = Struct("<II")
@@ -45,10 +45,10 @@ _OFFSET = itemgetter(0)
 
 
 class BadDelta(Exception):
-    """A delta does not fit what it changes. `position`: the first such, of those that were given."""
+    """A delta is malformed or inconsistent with its base. `position` is the index of the first such delta."""
 
     def __init__(self, position: int) -> None:
-        super().__init__("it does not fit what it changes")
+        super().__init__("the delta is inconsistent with its base")
         self.position = position
 
 
@@ -56,20 +56,20 @@ class BadDelta(Exception):
 
 
 def flagged(expire_ms: int, *, joined: bool = False, empty: bool = False) -> int:
-    """What the record of a delta has in that field."""
+    """Returns the `expire_ms` field of a delta with this expiry and these flags."""
     return ~(expire_ms | joined * JOINED | empty * EMPTY)
 
 
 def expiry_of(field: int) -> int:
-    """The expiry that a record gives its key, be it a base or a delta."""
+    """Returns the expiry encoded in the `expire_ms` field of a base or a delta."""
     return field if field >= 0 else ~field & EXPIRY_MAX
 
 
-# --- what a delta says of a string ---
+# --- the value of a string's delta ---
 
 
 def encode(length: int, pieces: Iterable[Piece]) -> bytes:
-    """The value of a delta."""
+    """Encodes the value of a delta that writes `pieces` and makes the string `length` bytes long."""
     parts = [_LENGTH.pack(length)]
     for offset, data in pieces:
         parts += (_PIECE.pack(offset, len(data)), data)
@@ -77,12 +77,12 @@ def encode(length: int, pieces: Iterable[Piece]) -> bytes:
 
 
 def length_of(value: bytes) -> int:
-    """How long the string is with this delta, which is not empty."""
+    """Returns the string's length after the non-empty delta `value`."""
     return int.from_bytes(value[: _LENGTH.size], "little")
 
 
 def _pieces_of(value: bytes, length: int) -> Iterator[Piece]:
-    """The pieces of a delta, in order. Raises `ValueError` unless they fit into `length` bytes and fill the value."""
+    """Yields the pieces of a delta in order. Raises `ValueError` unless they fit in `length` and fill `value`."""
     at, end = _LENGTH.size, len(value)
     while at + _PIECE.size <= end:
         offset, size = _PIECE.unpack_from(value, at)
@@ -96,8 +96,10 @@ def _pieces_of(value: bytes, length: int) -> Iterator[Piece]:
 
 
 def combine(length: int, deltas: Iterable[bytes]) -> tuple[int, list[Piece]]:
-    """What deltas do to a string of `length` bytes, one after the other: its length then, and the pieces as `join` has
-    them. Raises `BadDelta`."""
+    """Combines successive deltas of a string of `length` bytes.
+
+    Returns the final length and the pieces, normalized by `join`. Raises `BadDelta`.
+    """
     pieces: list[Piece] = []
     for position, value in enumerate(deltas):
         if value:
@@ -112,7 +114,7 @@ def combine(length: int, deltas: Iterable[bytes]) -> tuple[int, list[Piece]]:
 
 
 def join(pieces: Iterable[Piece]) -> list[Piece]:
-    """The same by offset, none over another: later ones have won. Those that touch are one."""
+    """Returns equivalent pieces that are sorted and disjoint. Later pieces overwrite, and adjacent ones merge."""
     starts: list[int] = []
     runs: list[bytearray] = []
     for offset, data in pieces:
@@ -124,15 +126,15 @@ def join(pieces: Iterable[Piece]) -> list[Piece]:
             at += 1
             starts.insert(at, offset)
             runs.insert(at, bytearray(data))
-        behind = bisect_right(starts, end, at + 1)
-        if behind > at + 1:  # it reaches others: of the last one something may be left
-            runs[at] += runs[behind - 1][end - starts[behind - 1] :]
-            del starts[at + 1 : behind], runs[at + 1 : behind]
+        after = bisect_right(starts, end, at + 1)
+        if after > at + 1:  # it overlaps later ranges, and the end of the last may survive
+            runs[at] += runs[after - 1][end - starts[after - 1] :]
+            del starts[at + 1 : after], runs[at + 1 : after]
     return list(zip(starts, map(bytes, runs), strict=True))
 
 
 def changed(parts: Iterable[bytes], length: int, pieces: list[Piece]) -> Iterator[bytes]:
-    """A string that comes in parts, with what `combine` has returned: again in parts."""
+    """Applies the result of `combine` to a string that is given in chunks, and yields the new string in chunks."""
     at = 0
     for part in parts:
         yield _with_pieces(part, at, pieces)
@@ -144,7 +146,7 @@ def changed(parts: Iterable[bytes], length: int, pieces: list[Piece]) -> Iterato
 
 
 def _with_pieces(part: bytes, at: int, pieces: list[Piece]) -> bytes:
-    """`part` lies at `at` of the string."""
+    """Applies `pieces` to the chunk `part`, which starts at offset `at` of the string."""
     view, end, done = memoryview(part), at + len(part), at
     found: list[memoryview] = []
     first = max(0, bisect_right(pieces, at, key=_OFFSET) - 1)
@@ -157,7 +159,7 @@ def _with_pieces(part: bytes, at: int, pieces: list[Piece]) -> bytes:
 
 
 def write_into(string: bytearray, length: int, pieces: Iterable[Piece]) -> None:
-    """Makes `string` what it is with these pieces, `length` long."""
+    """Extends `string` with zeros to `length` and writes `pieces` into it."""
     if length > len(string):
         string.extend(bytes(length - len(string)))
     for offset, data in pieces:

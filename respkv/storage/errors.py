@@ -1,4 +1,4 @@
-"""What can go wrong in the storage engine, other than the operating system's own `OSError`."""
+"""The storage engine's own errors. I/O errors are raised as `OSError`."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ class StorageError(Exception):
 
 
 class Damaged(StorageError):
-    """Bytes that were once safely on the disk are not what they were. Nothing has been changed or cut.
+    """Data that was durable is corrupt. The engine has not modified or truncated anything.
 
-    `file` is the damaged file, `offset` the byte where the first bad record or frame starts.
+    `file` is the corrupt file, and `offset` is the start of its first bad record or frame.
     """
 
     def __init__(self, file: Path, offset: int, reason: str) -> None:
@@ -34,7 +34,7 @@ class NewerFormat(StorageError):
 
 
 class Locked(StorageError):
-    """Another `Bitcask`, of this process or of another one, has the directory open."""
+    """Another `Bitcask`, in this or another process, has the directory open."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(f"{path} is in use by another process")
@@ -42,8 +42,8 @@ class Locked(StorageError):
 
 
 class Failed(StorageError):
-    """It is closed, or a write or an fdatasync failed, so the end of the log is unknown: open the directory again."""
+    """The engine is closed, or a write or sync failed and the end of the log is unknown. Reopen the directory."""
 
 
 class UnknownGroup(StorageError):
-    """A group of keys was cleared, and the directory is opened without saying which belong to it."""
+    """The log clears a group of keys, but the directory was opened without that group in `groups`."""

@@ -1,23 +1,23 @@
-"""Records: the bytes of one key and its value, and of what is done to it.
+"""The record format: one key with its value, or a deletion.
 
 All integers are little endian.
 
 | offset | bytes       | field       | meaning                                                                   |
 | ------ | ----------- | ----------- | ------------------------------------------------------------------------- |
-| 0      | 1           | type        | 0 tombstone, 1 string, 2.. the later data types, 255 clear                |
-| 1      | 8           | expire_ms   | i64, milliseconds since the epoch; 0: the key does not expire; negative:  |
-|        |             |             | a delta, which changes a part of the value (`respkv.storage.delta`)       |
+| 0      | 1           | type        | 0 tombstone, 1 string, 2..254 other data types, 255 clear                 |
+| 1      | 8           | expire_ms   | i64, milliseconds since the epoch; 0: no expiry; negative: a delta,       |
+|        |             |             | which changes part of the value (`respkv.storage.delta`)                  |
 | 9      | 4           | key_bytes   | u32                                                                       |
 | 13     | 4           | value_bytes | u32                                                                       |
 | 17     | key_bytes   | key         |                                                                           |
 |        | value_bytes | value       | empty in a tombstone and in a clear                                       |
-|        | 4           | crc         | crc32 (zlib) of everything before it                                      |
+|        | 4           | crc         | crc32 (zlib) of all preceding bytes                                       |
 
-The checksum comes last, so that one `crc32` call over the whole record verifies it: the CRC of any data followed by its
-own CRC is the constant `CRC_RESIDUE`. A clear drops every key written before it; one with a key of its own only those
-of that key's group (`respkv.storage.Bitcask`).
+The checksum comes last so that one `crc32` call verifies a whole record: the CRC of any data followed by its own CRC is
+the constant `CRC_RESIDUE`. A clear with an empty key deletes every key written before it; a clear with a key deletes
+only the keys in that key's group (see `respkv.storage.Bitcask`).
 
-This module knows bytes only; where records lie and what they mean together is the business of the others.
+This module only encodes and decodes records. It knows nothing of files or frames.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ CRC_RESIDUE = 0x2144DF1C
 """`crc32(record)` of every intact record."""
 
 PLAIN = b"\x01" + bytes(8)
-"""How a string that does not expire begins."""
+"""The first bytes of the record of a string without expiry, called a *plain* string."""
 
 SLICE_BYTES = 8 << 20
 PART_BYTES = 1 << 20
@@ -50,7 +50,7 @@ KEY_BYTES_MAX = VALUE_BYTES_MAX = 0xFFFFFFFF
 
 TOMBSTONE_FIELD = -(1 << 63)
 CLEAR_FIELD = TOMBSTONE_FIELD + 1
-"""Where columns tell what records have as their `expire_ms`, these two stand for what has no value."""
+"""These two values mark a tombstone and a clear in `Columns.fields`, which otherwise holds `expire_ms`."""
 
 _HEADER = Struct("<BqII")
 _PLAIN_HEADER = Struct("<9sII")
@@ -58,10 +58,10 @@ _CRC = Struct("<I")
 
 
 class Columns(NamedTuple):
-    """Records as they are written, one behind the other, and beside each its bucket, key and size in bytes.
+    """Encoded, concatenated records, with the bucket, key and size in bytes of each.
 
-    fields   what each has as its `expire_ms`, `TOMBSTONE_FIELD`, or (the first ones only) `CLEAR_FIELD`; empty if
-             all are strings that do not expire
+    `fields` holds each record's `expire_ms`, or `TOMBSTONE_FIELD` or `CLEAR_FIELD`; clears must come first. It is empty
+    if all records are strings without expiry.
     """
 
     buckets: list[int]
@@ -72,7 +72,7 @@ class Columns(NamedTuple):
 
 
 class Record(NamedTuple):
-    """What is stored under a key. `expire_ms` is 0 for a key that does not expire; if it has is not judged here."""
+    """The stored type, expiry and value of a key. `expire_ms` is 0 for no expiry, and may be in the past."""
 
     type: int
     expire_ms: int
@@ -80,7 +80,7 @@ class Record(NamedTuple):
 
 
 class BadRecord(Exception):
-    """The bytes at `offset` of the walked buffer are not a record."""
+    """The bytes at `offset` of the buffer being parsed are not a valid record."""
 
     def __init__(self, offset: int) -> None:
         super().__init__(offset)
@@ -88,7 +88,7 @@ class BadRecord(Exception):
 
 
 def encode(record_type: int, expire_ms: int, key: bytes, value: bytes) -> bytes:
-    """One record of any type. Raises `struct.error` when a field does not fit."""
+    """Encodes one record of any type. Raises `struct.error` if a field is out of range."""
     head = _HEADER.pack(record_type, expire_ms, len(key), len(value))
     return b"".join((head, key, value, _CRC.pack(crc32(value, crc32(key, crc32(head))))))
 
@@ -97,13 +97,14 @@ CLEAR_RECORD = encode(CLEAR, 0, b"", b"")
 
 
 def encode_puts(keys: Sequence[bytes], values: Sequence[bytes]) -> tuple[list[int], bytes]:
-    """The records that set each of `keys` to the string beside it in `values`, without expiry.
+    """Encodes records that set each of `keys` to the corresponding string in `values`, without expiry.
 
-    Returns the size of each record in bytes, and the records joined in order. Keys may repeat: the last wins.
+    Returns the size of each record in bytes, and the concatenated records. If a key repeats, its last record wins.
     """
     count, key_sizes, value_sizes = len(keys), list(map(len, keys)), list(map(len, values))
     heads: Iterable[bytes]
-    if count and key_sizes.count(key_sizes[0]) == value_sizes.count(value_sizes[0]) == count:  # as many clients write
+    # Uniform sizes are common.
+    if count and key_sizes.count(key_sizes[0]) == value_sizes.count(value_sizes[0]) == count:
         heads = repeat(_PLAIN_HEADER.pack(PLAIN, key_sizes[0], value_sizes[0]), count)
         sizes = [OVERHEAD_BYTES + key_sizes[0] + value_sizes[0]] * count
     else:
@@ -115,23 +116,23 @@ def encode_puts(keys: Sequence[bytes], values: Sequence[bytes]) -> tuple[list[in
 def encode_all(
     keys: Sequence[bytes], types: Sequence[int], expiries: Sequence[int], values: Sequence[bytes]
 ) -> tuple[list[int], bytes]:
-    """As `encode_puts`, for records of any kind: `expiries` are their `expire_ms`."""
+    """Like `encode_puts`, but for records of any type and with the `expire_ms` fields in `expiries`."""
     key_sizes, value_sizes = list(map(len, keys)), list(map(len, values))
     sizes = [OVERHEAD_BYTES + key + value for key, value in zip(key_sizes, value_sizes, strict=True)]
     return sizes, _join(map(_HEADER.pack, types, expiries, key_sizes, value_sizes), keys, values)
 
 
 def _join(heads: Iterable[bytes], keys: Sequence[bytes], values: Sequence[bytes]) -> bytes:
-    """The records made of these, each with its checksum."""
+    """Builds the records from their headers, keys and values, appends their checksums, and concatenates them."""
     bodies = list(map(b"".join, zip(heads, keys, values, strict=True)))
-    parts: list[bytes] = bodies * 2  # of the right length: bodies and checksums alternate
+    parts: list[bytes] = bodies * 2  # preallocated: bodies and checksums alternate
     parts[::2] = bodies
     parts[1::2] = map(_CRC.pack, map(crc32, bodies))
     return b"".join(parts)
 
 
 class LongRecord:
-    """The record of a plain string whose value is in parts; it is never put together, but written part by part."""
+    """The record of a large string without expiry, whose value is kept and written in chunks to avoid copying it."""
 
     __slots__ = ("_head", "_value", "_value_bytes")
 
@@ -145,11 +146,11 @@ class LongRecord:
 
     @property
     def sizes(self) -> list[int]:
-        """How long the parts are that it consists of."""
+        """The size of each part that iteration yields."""
         return [len(self._head), *map(len, self._value), TRAILER_BYTES]
 
     def __iter__(self) -> Iterator[bytes | memoryview]:
-        """The parts in order. Their checksum is made on the way, as that takes time."""
+        """Yields the record's parts in order, computing the checksum incrementally to spread its cost."""
         crc = crc32(self._head)
         yield self._head
         for part in self._value:
@@ -166,7 +167,7 @@ class LongRecord:
 
 
 def pieces_of(parts: Iterable[bytes | memoryview | LongRecord]) -> Iterator[list[bytes | memoryview]]:
-    """The bytes of `parts` in order, cut into lists of about `SLICE_BYTES`."""
+    """Yields the bytes of `parts` in order, grouped into lists of about `SLICE_BYTES`."""
     pieces: list[bytes | memoryview] = []
     size = 0
     for part in parts:
@@ -180,7 +181,7 @@ def pieces_of(parts: Iterable[bytes | memoryview | LongRecord]) -> Iterator[list
 
 
 def contents(record: bytes, key: bytes) -> Record | None:
-    """What a whole record, verified before, has under `key`; None if it is that of another key."""
+    """Decodes a complete, verified record. Returns None if its key length differs from that of `key`."""
     record_type, expire_ms, key_bytes, _ = _HEADER.unpack_from(record)
     if key_bytes != len(key):
         return None
@@ -188,9 +189,9 @@ def contents(record: bytes, key: bytes) -> Record | None:
 
 
 def read(buffer: Contents | bytes, offset: int, end: int) -> tuple[bytes, Record] | None:
-    """Key and contents of the record at `offset`, which must end by `end`; None when it is not intact.
+    """Returns the key and contents of the record at `offset`, or None if it is corrupt or extends beyond `end`.
 
-    The value is copied once, whatever its size.
+    The value is copied only once, whatever its size.
     """
     if offset + OVERHEAD_BYTES > end:
         return None
@@ -209,31 +210,31 @@ def read(buffer: Contents | bytes, offset: int, end: int) -> tuple[bytes, Record
 
 
 def header_at(buffer: Contents | bytes, offset: int) -> tuple[int, int, int, int]:
-    """Type, expire_ms, key_bytes and value_bytes that the record at `offset` claims to have."""
+    """Returns the unverified type, expire_ms, key_bytes and value_bytes of the record at `offset`."""
     record_type, expire_ms, key_bytes, value_bytes = _HEADER.unpack(buffer[offset : offset + HEADER_BYTES])
     return record_type, expire_ms, key_bytes, value_bytes
 
 
 def size_at(buffer: Contents | bytes, offset: int) -> int:
-    """The size in bytes that the record at `offset` claims to have (its checksum is not looked at)."""
+    """Returns the size in bytes of the record at `offset`, without verifying its checksum."""
     _type, _expire_ms, key_bytes, value_bytes = header_at(buffer, offset)
     return OVERHEAD_BYTES + key_bytes + value_bytes
 
 
 def fingerprint_at(buffer: Contents | bytes, offset: int) -> bytes:
-    """The record at `offset` in 21 bytes, its header and its checksum (which is not verified)."""
+    """Returns the 21-byte fingerprint of the record at `offset`: its header and its unverified checksum."""
     _type, _expire_ms, key_bytes, value_bytes = header_at(buffer, offset)
     end = offset + HEADER_BYTES + key_bytes + value_bytes
     return buffer[offset : offset + HEADER_BYTES] + buffer[end : end + TRAILER_BYTES]
 
 
 def fingerprint_of(key: bytes, found: Record | None) -> bytes:
-    """The same of the record that `key` has or would have; empty if it has none."""
+    """Returns the fingerprint that `found` has when it is stored under `key`, or b"" for None."""
     return b"" if found is None else fingerprint_at(encode(found.type, found.expire_ms, key, found.value), 0)
 
 
 def intact(buffer: Contents | bytes, offset: int, size: int) -> bool:
-    """Whether the `size` bytes at `offset` are a record whose checksum holds."""
+    """Whether the `size` bytes at `offset` are a record with a valid checksum."""
     if size <= AHEAD_BYTES:
         return crc32(buffer[offset : offset + size]) == CRC_RESIDUE
     crc, end = 0, offset + size

@@ -157,7 +157,7 @@ def test_replies_are_sent_before_a_suspended_execution_resumes(tmp_path: Path, i
 def test_a_large_write_completes_over_several_loop_iterations(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with serving(alone(tmp_path)) as (node,):
-            node.journal_sync.syncer._judge = lambda seconds: None  # keeps the disk classified as fast
+            node.journal_sync.syncer._update_is_fast = lambda seconds: None  # keeps the disk classified as fast
             node.journal_sync.syncer._is_fast = True
             for value_bytes in (1 << 10, 9 << 20, 1 << 10):
                 part = Waiter()

@@ -611,7 +611,7 @@ def sync_error_ignored(replace: Callable[..., None]) -> None:
 
 @mutation("the page cache is trusted after a failed fdatasync", **_FAILING_DISKS)
 def tail_not_written_again(replace: Callable[..., None]) -> None:
-    replace(Recovery, "_write_again", lambda self, file: None)
+    replace(Recovery, "_rewrite_unsynced", lambda self, file: None)
 
 
 @mutation("a record is returned without verifying its checksum", **_BAD_DISK, kinds=("string",))

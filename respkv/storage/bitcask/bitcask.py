@@ -1,20 +1,23 @@
-"""Bitcask: a durable dictionary of bytes. An append-only log on disk; in memory, where each key's newest record lies.
+"""Bitcask: a durable dictionary of bytes, stored as an append-only log with an in-memory index of every key.
 
-After "Bitcask: A Log-Structured Hash Table for Fast Key/Value Data" (Sheehy, Smith, 2010), with batches that are there
-as a whole or not at all, and that carry the caller's log index: after any crash, `applied` says which index the state
-is that of, exactly.
+The design follows "Bitcask: A Log-Structured Hash Table for Fast Key/Value Data" (Sheehy, Smith, 2010). It adds atomic
+batches that carry the caller's log index, so after any crash `applied` is exactly the index of the recovered state.
 
-What it promises:
-- A commit is one append. After a crash the state is that after some commit, at least the last one known to be synced.
-- Every read of a file verifies its record. A damaged one raises `Damaged`; it never becomes an answer.
-- Reads never write, wait or allocate more than the value. Background work comes in slices (`maintain`).
+Guarantees:
 
-What it leaves to others: durability per commit is not its own (`sync_point` when it is wanted), and of what was never
-synced all is cut off behind the first frame that is not whole; whether a key has expired is the caller's business (a
-merge keeps what nobody deletes); one thread uses an object at a time, except where a docstring says otherwise. All keys
-are in memory, at about 140 bytes for one of 20 bytes.
+- A commit is one append. A crash recovers the state after some commit, no earlier than the last one known to be synced.
+- Every read from a file verifies the record. A corrupt record raises `Damaged` and is never returned.
+- Reads never write, wait, or allocate more than the value. Background work runs in short slices (`maintain`).
 
-What the disk does not give back, or somebody else has cut off, is damage like wrong bytes (see `respkv.fileio.reader`).
+Limits:
+
+- A commit is not durable until the caller syncs it (`sync_point`). Recovery truncates unsynced data at the first
+  incomplete frame.
+- The caller handles expiry: a merge keeps an expired key until it is deleted.
+- One thread may use an object at a time, except where a docstring says otherwise.
+- All keys are in memory; a 20-byte key takes about 140 bytes.
+
+Read errors and externally truncated files are reported as corruption (see `respkv.fileio.reader`).
 """
 
 from __future__ import annotations
@@ -51,28 +54,28 @@ _NOTHING: Mapping[bytes, object] = {}
 
 
 class Bitcask(KeydirQueries):
-    """An open directory. Implements `respkv.storage.engine.Engine`.
-
-    Args:
-        path: the directory; made when it is missing.
-        buckets: in how many dicts the keys lie. A choice of this process alone; nothing of it is on the disk.
-        bucket_of: the bucket of a key, `0 <= bucket < buckets`; the key's crc32 modulo `buckets` when not given.
-        hidden: these buckets, or so many of the last, hold keys of the caller's own, which are neither counted nor
-            listed.
-        groups: ranges of buckets whose keys can be removed together (`Batch.clear`). Where that was done, the directory
-            can be opened with the same groups only (`UnknownGroup`).
-        segment_bytes: the size at which a data file is finished and a new one begun; a larger batch gets a larger file.
-        disk: what makes the changes.
-        merge_dead_ratio: a finished file is merged when more than this share of its bytes is dead.
-        cache_bytes: memory for strings that were read and verified (`respkv.storage.cache`); a third of it is for the
-            newest bytes of the log (`respkv.storage.bitcask.tail`).
-
-    Raises `Locked`, `Damaged`, `OSError`.
+    """An open Bitcask directory. Implements `respkv.storage.engine.Engine`.
 
         with Bitcask("data") as cask:
             cask.put(b"key", b"value")
             cask.flush()
             cask.get(b"key").value
+
+    Args:
+        path: the directory, which is created if it is missing.
+        buckets: the number of dicts in the keydir. It is not stored, so it may differ at each opening.
+        bucket_of: maps a key to its bucket, `0 <= bucket < buckets`; by default its crc32 modulo `buckets`.
+        hidden: the buckets (a range, or a count from the end) for the caller's internal keys, which are neither
+            counted nor listed.
+        groups: ranges of buckets that can be cleared together (`Batch.clear`). Once a group has been cleared, the
+            directory must be opened with the same groups, or `UnknownGroup` is raised.
+        segment_bytes: the size at which a new data file is started; a larger batch gets a larger file.
+        disk: performs the file operations.
+        merge_dead_ratio: a sealed file is merged when more than this fraction of its bytes is dead.
+        cache_bytes: memory for caching. Two thirds hold strings that were read (`respkv.storage.cache`), and one third
+            the newest bytes of the log (`respkv.storage.bitcask.tail`).
+
+    Raises `Locked`, `Damaged` and `OSError`.
     """
 
     def __init__(
@@ -95,17 +98,17 @@ class Bitcask(KeydirQueries):
         self.segment_bytes = segment_bytes
         self._merge_dead_ratio = merge_dead_ratio
         self.failed = False
-        """A write or sync failed: everything but reading is refused until the directory is opened again."""
+        """Set when a write or sync fails. Only reads are allowed until the directory is reopened."""
         self._write_times = WriteTimes()
         self._appended = (0, 0, 0)  # file number, start and end of the records of the last frame
         self.written_bytes = 0
-        """By commits, since the directory was opened."""
+        """The bytes that commits have appended since the directory was opened."""
         self.reserve_bytes = 0
-        """Background work leaves so much of the disk free."""
+        """The disk space that maintenance must leave free."""
         self.is_appending = False
-        """In slices: the active file has to remain it."""
+        """Set during `append_in_slices`, while the active file must not change."""
         self.is_busy = False
-        """Files fill up fast: background work leaves the newest finished one alone, most of which may soon be dead."""
+        """Set under heavy write load: maintenance skips the newest sealed file, most of which may soon be dead."""
         self.path.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
         self._lock_fd = lock(self.path)
         try:
@@ -120,7 +123,7 @@ class Bitcask(KeydirQueries):
 
     def _start(self, recovery: Recovery) -> None:
         self.files: list[DataFile] = recovery.files
-        """The log, oldest first; the last one is active. Others read it and leave changes to the engine."""
+        """The data files, oldest first; the last one is active. Callers must not modify this list."""
         self.numbered = list(self.files)
         self._last_reused = -1
         self._track_expires()
@@ -130,7 +133,7 @@ class Bitcask(KeydirQueries):
         self.applied_term = last.term if last else 0
         self.clock_ms = last.clock_ms if last else 0
         self.synced = self.applied
-        self._logged_synced = recovery.synced_index  # what the log itself says about being synced
+        self._logged_synced = recovery.synced_index  # the highest index that a frame records as synced
         if last is None or last.sealed:
             try:
                 self._active = self._new_file(0, synced=True)
@@ -145,7 +148,7 @@ class Bitcask(KeydirQueries):
 
     @property
     def merge_dead_ratio(self) -> float:
-        """Share of dead bytes at which a finished file is merged; may be changed at any time."""
+        """The fraction of dead bytes at which a sealed file is merged. It may be changed at any time."""
         return self._merge_dead_ratio
 
     @merge_dead_ratio.setter
@@ -174,16 +177,17 @@ class Bitcask(KeydirQueries):
     def append(
         self, index: int, term: int, clock_ms: int, columns: Columns, written: Mapping[bytes, object] = _NOTHING
     ) -> None:
-        """Appends `columns` as one frame and applies them. Without any the frame records the index alone.
-        `written`: what the caller knows of the new values (`Batch.changes`), for the cache.
+        """Appends `columns` as one frame and applies them. An empty frame records only the index.
 
-        `index` must be above `applied` (`ValueError`). Raises `OSError` as it came when the write fails: then nothing
-        is applied and the object refuses further writes with `Failed`, because what reached the file is not known.
+        `written` holds the new values that the caller knows (`Batch.changes`), for the cache.
+
+        Raises `ValueError` unless `index` is above `applied`. If the write fails, its `OSError` propagates, nothing is
+        applied, and later writes raise `Failed`, because the file's content is then unknown.
         """
         keys, sizes, records = columns.keys, columns.sizes, columns.records
         if not len(columns.buckets) == len(keys) == len(sizes) or sum(sizes) != len(records):
-            raise ValueError("buckets, keys, sizes and records do not belong together")
-        self._take_over(columns, self._append(records, index, term, clock_ms), written)
+            raise ValueError("buckets, keys, sizes and records have inconsistent lengths")
+        self._apply_records(columns, self._append(records, index, term, clock_ms), written)
 
     def append_puts(
         self,
@@ -195,34 +199,36 @@ class Bitcask(KeydirQueries):
         sizes: list[int],
         records: bytes,
     ) -> None:
-        """`append` of plain string puts: `sizes, records = record.encode_puts(keys, values)`, `slots` are the buckets
-        of the keys."""
+        """Appends strings without expiry.
+
+        `sizes` and `records` come from `record.encode_puts(keys, values)`, and `slots` are the buckets of the keys.
+        """
         self.append(index, term, clock_ms, Columns(slots, keys, sizes, records))
 
     def batch(self) -> Batch:
-        """A new, empty batch for `commit`. Only one at a time makes sense: it reads through to the store as it is."""
+        """Returns a new, empty batch for `commit`. Use one at a time, because its reads see the current data."""
         return Batch(self)
 
     def commit(self, batch: Batch, index: int, term: int, clock_ms: int) -> None:
-        """Appends the batch as one frame and applies it. An empty batch records the index alone.
+        """Appends the batch as one frame and applies it. An empty batch records only the index.
 
-        `index` must be above `applied` (`ValueError`). Raises `OSError` as it came when the write fails: then nothing
-        is applied and the object refuses further writes with `Failed`, because what reached the file is not known.
+        Raises `ValueError` unless `index` is above `applied`. If the write fails, its `OSError` propagates, nothing is
+        applied, and later writes raise `Failed`, because the file's content is then unknown.
         """
         self.append(index, term, clock_ms, batch.columns())
 
     def commit_in_slices(self, batch: Batch, index: int, term: int, clock_ms: int) -> Iterator[Callable[[], None]]:
-        """`commit` for a batch with long records: yields what is to be run, in any thread, before it is resumed.
+        """Commits a batch with large records. Yields jobs, each to be run, in any thread, before resuming.
 
-        Nothing else may be committed meanwhile; reads see the batch when the iterator has ended, not before. If that
-        never happens, what was written is a torn end. Should running a slice raise, call `fail`.
+        No other commit is allowed meanwhile, and reads see the batch only once the iterator has ended. If it never
+        ends, recovery treats the partial frame as a torn tail. If a job raises, call `fail`.
         """
         yield from self.append_in_slices(index, term, clock_ms, *batch.in_parts())
 
     def append_in_slices(
         self, index: int, term: int, clock_ms: int, columns: Columns, body: Iterable[bytes | memoryview | LongRecord]
     ) -> Iterator[Callable[[], None]]:
-        """`append` of `columns` whose records are in `body`, cut anywhere: see `commit_in_slices`."""
+        """Appends `columns`, whose records are the concatenation of `body`. Yields jobs like `commit_in_slices`."""
         self._check_next(index)
         body_bytes = sum(columns.sizes)
         try:
@@ -242,21 +248,21 @@ class Bitcask(KeydirQueries):
             yield partial(self.disk.write, active.fd, head, offset)
         finally:
             self.is_appending = False
-        self._note_appended(FRAME_HEAD_BYTES + body_bytes, index, term, clock_ms)
-        self._take_over(columns, offset + FRAME_HEAD_BYTES)
+        self._record_append(FRAME_HEAD_BYTES + body_bytes, index, term, clock_ms)
+        self._apply_records(columns, offset + FRAME_HEAD_BYTES)
 
     def _write_slice(self, fd: int, pieces: list[bytes | memoryview], offset: int) -> None:
         for piece in pieces:
             self.disk.write(fd, piece, offset)
             offset += len(piece)
-        self.disk.sync(fd)  # or the system lets it pile up, and then makes every writer wait for it
+        self.disk.sync(fd)  # otherwise dirty pages pile up, and every writer later waits for them
 
     def fail(self) -> None:
-        """What reached the file is not known: refuses further writes."""
+        """Rejects further writes, because the content of the active file is unknown."""
         self.failed = True
 
-    def _take_over(self, columns: Columns, offset: int, written: Mapping[bytes, object] = _NOTHING) -> None:
-        """Points the keydir at records that lie one behind the other at `offset` of the active file."""
+    def _apply_records(self, columns: Columns, offset: int, written: Mapping[bytes, object] = _NOTHING) -> None:
+        """Updates the keydir and the caches for records that were written at `offset` of the active file."""
         active, keydir = self._active, self._keydir
         buckets, keys, sizes, _, fields = columns
         if fields and fields[0] == CLEAR_FIELD:
@@ -267,7 +273,7 @@ class Bitcask(KeydirQueries):
             self._maintenance.expect_dead()
         if self.cache:
             self.cache.changed(keys, written)
-        gone_bytes = 0
+        tombstone_bytes_added = 0
         locations = locate_all(active.number, offset, sizes)
         if not fields or min(fields) > CLEAR_FIELD:
             keydir.put_all(buckets, keys, locations, fields)
@@ -276,15 +282,15 @@ class Bitcask(KeydirQueries):
                 if field > CLEAR_FIELD:
                     keydir.put(bucket, key, location, field)
                     continue
-                gone_bytes += size
+                tombstone_bytes_added += size
                 if field == TOMBSTONE_FIELD:
                     keydir.delete(bucket, key)
         if fields and self._deadlines is not None:
             self._deadlines.add_records(keys, fields)
         self._appended = active.number, offset, active.length
         active.rows += len(keys)
-        active.put_bytes += sum(sizes) - gone_bytes
-        active.tombstone_bytes += gone_bytes
+        active.put_bytes += sum(sizes) - tombstone_bytes_added
+        active.tombstone_bytes += tombstone_bytes_added
 
     def _append(self, body: bytes, index: int, term: int, clock_ms: int) -> int:
         """Writes one frame to the active file, or to a new one, and returns the offset of its first record."""
@@ -304,7 +310,7 @@ class Bitcask(KeydirQueries):
         except BaseException:
             self.failed = True
             raise
-        self._note_appended(wanted, index, term, clock_ms)
+        self._record_append(wanted, index, term, clock_ms)
         offset += FRAME_HEAD_BYTES
         self._tail.append(active.number, offset, body)
         return offset
@@ -315,13 +321,14 @@ class Bitcask(KeydirQueries):
             raise ValueError(f"index {index} is not above {self.applied}")
 
     def _file_for(self, frame_bytes: int) -> DataFile:
-        """The active file, or a new one if a frame of this size does not fit."""
+        """Returns the active file, after starting a new one if a frame of this size does not fit."""
         active = self._active
-        if active.length + frame_bytes + FRAME_HEAD_BYTES >= active.size:  # leaves room for the seal, and a byte to cut
+        # Keep room for the seal and a byte to truncate.
+        if active.length + frame_bytes + FRAME_HEAD_BYTES >= active.size:
             active = self._roll_over(frame_bytes)
         return active
 
-    def _note_appended(self, frame_bytes: int, index: int, term: int, clock_ms: int) -> None:
+    def _record_append(self, frame_bytes: int, index: int, term: int, clock_ms: int) -> None:
         active = self._active
         active.length += frame_bytes
         self.written_bytes += frame_bytes
@@ -336,7 +343,7 @@ class Bitcask(KeydirQueries):
         self._check_open()
 
     def _roll_over(self, frame_bytes: int) -> DataFile:
-        """Starts a new active file with room for a frame of this size; the old one waits to be sealed."""
+        """Starts a new active file with room for a frame of this size. Maintenance seals the old one later."""
         self._active = self._new_file(frame_bytes)
         return self._active
 
@@ -353,8 +360,10 @@ class Bitcask(KeydirQueries):
         return file
 
     def take_number(self) -> int:
-        """What locations will call a new file. Those of merged files are used again, the oldest first, once there are
-        no others."""
+        """Allocates the file number that keydir locations use for a new file.
+
+        Once all numbers have been allocated, those of merged files are reused, the oldest first.
+        """
         numbered = self.numbered
         if len(numbered) < FILES_MAX:
             numbered.append(None)
@@ -363,24 +372,24 @@ class Bitcask(KeydirQueries):
         self._last_reused = next(number for number in following if numbered[number] is None)
         return self._last_reused
 
-    # ------------------------------------------------------------------ writing, alone
+    # ------------------------------------------------------------------ standalone use
 
     def put(self, key: bytes, value: bytes, expire_ms: int = 0) -> None:
-        """Sets one key, as a commit of its own at the next index. Durable after `flush`."""
+        """Sets one key in its own commit, at the next index. It is durable after `flush`."""
         batch = self.batch()
         batch.put(key, value, expire_ms=expire_ms)
         self.commit(batch, self.applied + 1, self.applied_term, self.clock_ms)
 
     def delete(self, key: bytes) -> bool:
-        """Removes one key, as a commit of its own; returns whether it was there (if not, nothing is written)."""
+        """Removes one key in its own commit and returns whether it existed. Writes nothing for a missing key."""
         batch = self.batch()
-        there = batch.delete(key)
-        if there:
+        existed = batch.delete(key)
+        if existed:
             self.commit(batch, self.applied + 1, self.applied_term, self.clock_ms)
-        return there
+        return existed
 
     def merge(self) -> None:
-        """Does all background work that is due (see `maintain`), and returns when there is none left."""
+        """Runs all pending maintenance (see `maintain`) to completion."""
         self._maintenance.expect_dead()
         for task in self.maintain():
             if task is not None:
@@ -389,27 +398,27 @@ class Bitcask(KeydirQueries):
     # ------------------------------------------------------------------ durability
 
     def sync_point(self) -> SyncPoint:
-        """What is to be done so that everything applied so far is durable; `run` it, then pass it to `synced_to`."""
+        """Prepares a sync of everything applied so far. Call its `run`, then pass it to `synced_to`."""
         self._check_writable()
         unsynced = [file for file in self.files if file.synced_length < file.length and not file.sealed]
         return SyncPoint(self, unsynced)
 
     def synced_to(self, point: PendingSync) -> None:
-        """Takes note of a sync point whose `run` has returned. Points may come back in any order."""
+        """Records that the `run` of `point` has returned. Sync points may complete in any order."""
         point.finish()
         if point.index > self.synced:
             self.synced = point.index
 
     def flush(self) -> None:
-        """Returns once everything applied is durable. Blocks; raises `OSError`, and then the object has failed."""
+        """Blocks until everything applied is durable. After an `OSError` the engine has failed."""
         point = self.sync_point()
         point.run()
         self.synced_to(point)
 
     def close(self) -> None:
-        """Flushes and closes; may be called twice. After a failed write it only closes.
+        """Flushes and closes the engine; after a failed write it only closes. May be called more than once.
 
-        Afterwards the memory is free as soon as nobody refers to the object.
+        The memory is then freed with the last reference, without the garbage collector.
         """
         if self.closed:
             return
@@ -424,7 +433,7 @@ class Bitcask(KeydirQueries):
             os.close(self._lock_fd)
 
     def _close_cleanly(self) -> None:
-        """Leaves a last frame that says that all is synced, so that the next opening need not write it again."""
+        """Syncs, then appends an empty frame that records the sync, so that recovery need not rewrite any data."""
         if self._logged_synced == self.applied:
             return
         self.flush()
@@ -442,42 +451,44 @@ class Bitcask(KeydirQueries):
     ) -> None:
         self.close()
 
-    # ------------------------------------------------------------------ upkeep
+    # ------------------------------------------------------------------ maintenance
 
     def maintain(self) -> Iterator[Callable[[], None] | None]:
-        """Background work, in slices: finished files are sealed and get hints, dead bytes are counted, files merged.
+        """Runs background work in slices: seals full files, counts dead bytes, merges files and writes hints.
 
-        Yields None after each slice of at most about 2 ms, for the caller to do other things; yields a callable that
-        blocks (an fdatasync, a very large record), to be run in any thread before resuming. Ends when there is nothing
-        to do, at once when there was nothing; call it again later. It may be dropped at any yield: the next call goes
-        on from there. Commits, reads and snapshots may come between slices; only one `maintain` is resumed at a time.
+        Yields None after each slice of at most about 2 ms, or a blocking job (an fdatasync, a very large record) that
+        must be run, in any thread, before resuming. It ends when no work is left; call it again later. It may be
+        dropped at any yield, and the next call continues from there. Commits, reads and snapshots may run between
+        slices, but only one `maintain` iterator may be in use at a time.
 
-        A merge or a hint that finds the disk full is undone, and tried anew by a later call. Raises `OSError` when the
-        disk refuses otherwise, and `Damaged` when a record is damaged: later calls leave its file as it is.
+        A merge or hint that finds the disk full is undone and retried by a later call. Raises `OSError` for other disk
+        errors, and `Damaged` for a corrupt record, whose file later calls skip.
         """
         return self._maintenance.run()
 
     def reclaim(self, *, wholly: bool = False) -> None:
-        """For a disk that is nearly full: has `maintain` count what is dead, end the active file if much of it is,
-        and do one merge, for a small gain if there is no larger one; `wholly`: one after the other, as long as there is
-        something to gain. `reclaiming` tells whether it still has to."""
+        """Asks `maintain` to free space on a nearly full disk. `reclaiming` is true until it has done so.
+
+        Maintenance counts the dead bytes, ends the active file if much of it is dead, and does one merge, even for a
+        small gain. With `wholly`, it keeps merging as long as there is any gain.
+        """
         self._maintenance.reclaiming = True
         self._maintenance.reclaims_wholly = wholly or self._maintenance.reclaims_wholly
 
     @property
     def reclaiming(self) -> bool:
-        """Whether `maintain` still has to do what `reclaim` asked for."""
+        """Whether `maintain` has yet to complete a request of `reclaim`."""
         return self._maintenance.reclaiming
 
     def verify(self) -> Iterator[Callable[[], None] | None]:
-        """Reads and verifies all that was written by now, in slices as `maintain`, not to be mixed with those.
+        """Verifies everything written so far, in slices like `maintain`. Do not interleave the two.
 
-        Raises `Damaged`, of which `on_damage` is told.
+        Raises `Damaged`, after calling `on_damage`.
         """
         try:
             for file in self.files.copy():
                 if FileHead.decode(file.contents(ahead_bytes=0)[0:FILE_HEAD_BYTES]) != file.head:
-                    raise Damaged(file.path, 0, "its head is not intact")
+                    raise Damaged(file.path, 0, "the file header is corrupt")
                 for step in slices(file):
                     yield step if isinstance(step, Task) else None
         except Damaged as damaged:
@@ -485,12 +496,12 @@ class Bitcask(KeydirQueries):
             raise
 
     def snapshot(self) -> Snapshot:
-        """The state as of now as a set of open files; merges and writes that follow do not change it."""
+        """Returns the current state as a set of open files, which later writes and merges do not affect."""
         return snapshot.take(self)
 
     @staticmethod
     def install(path: Path | str, incoming: Path | str, disk: Disk | None = None) -> None:
-        """Replaces the content of the directory `path`, not open at the time, by the files in the directory `incoming`.
+        """Replaces the data in `path`, which must not be open, with the snapshot files in the directory `incoming`.
 
         See `snapshot.install`.
         """
@@ -503,59 +514,59 @@ class Bitcask(KeydirQueries):
 
     @property
     def file_bytes(self) -> int:
-        """The bytes in use of all data files."""
+        """The bytes in use in all data files."""
         return sum(file.length for file in self.files)
 
     @property
     def live_bytes(self) -> int:
-        """About how many of `file_bytes` belong to records in use, as of the last count; newer files count in full."""
+        """An estimate of the live part of `file_bytes`, as of the last tally. Newer files count in full."""
         return sum(file.live_bytes if file.tallied else file.length for file in self.files)
 
     @property
     def dead_ratio(self) -> float:
-        """The share of `file_bytes` that merging could give back, as far as is known."""
+        """The estimated fraction of `file_bytes` that merges could free."""
         return 1 - self.live_bytes / max(1, self.file_bytes)
 
     @property
     def spare_bytes(self) -> float:
-        """How much background work may write."""
+        """The bytes that maintenance may write without using the reserve."""
         if not self.reserve_bytes:
             return math.inf
         try:
             return max(0, self.disk.free_bytes(self.path) - self.reserve_bytes)
-        except OSError:  # should there be no room, writing tells
+        except OSError:  # a write will still report a full disk
             return math.inf
 
     def require_room(self, size_bytes: int) -> None:
-        """For background work that is about to write so much. Raises `OSError` as a full disk does."""
+        """Raises `OSError` (ENOSPC) if maintenance cannot write `size_bytes` without using the reserve."""
         if size_bytes > self.spare_bytes:
             reason = f"less than the reserve of {self.reserve_bytes} bytes would be free"
             raise OSError(errno.ENOSPC, reason, str(self.path))
 
     def end_file(self) -> None:
-        """For the maintenance: finishes the active file and begins a new one, not while `is_appending`."""
+        """Starts a new active file. Maintenance calls this, but never while `is_appending`."""
         self._roll_over(0)
 
     def replace_files(self, merged: list[DataFile], into: DataFile) -> None:
-        """For the merge: `into` takes the place of `merged` in the log."""
+        """Replaces the files `merged` with their merge result `into` in the log."""
         start = self.files.index(merged[0])
         self.files[start : start + len(merged)] = [into]
 
     def relocate(self, key: bytes, old: int, new: int) -> None:
-        """For the merge: a record of `key` is at `new` if it is in use and still at `old`."""
+        """Points the keydir at the copy `new` of a merged record of `key`, if it still points at `old`."""
         bucket = self.buckets[self.bucket_of(key)]
-        place = bucket.get(key)
-        if place == old:
+        entry = bucket.get(key)
+        if entry == old:
             bucket[key] = new
-        elif place is not None and place >= CHAIN_MIN:
-            bucket[key] = chain.relinked(place, old, new)
+        elif entry is not None and entry >= CHAIN_MIN:
+            bucket[key] = chain.relinked(entry, old, new)
 
     def let_go(self, file: DataFile) -> None:
-        """For the merge: no location names this file any more."""
+        """Releases a merged file, to which no location refers any more."""
         self.numbered[file.number] = None
         self._measured.clear()
         file.retire()
 
     def discard(self) -> bool:
-        """Frees a slice of the memory of cleared keys; False when there is none left."""
+        """Frees part of the memory of cleared keys. Returns False when nothing is left to free."""
         return self._keydir.discard()

@@ -1,7 +1,7 @@
-"""Offline verification: every byte of every file of a directory, changing nothing.
+"""Offline verification of every byte in a Bitcask directory. It modifies nothing.
 
-Finds more than opening does, which believes good hints and leaves the records behind them to be verified when read.
-Where all files are whole it also tries every chain (`respkv.storage.bitcask.chain`).
+It finds more than recovery, which trusts valid hints and leaves their records to be verified when they are read. If all
+files are intact, it also checks that every chain can be applied (`respkv.storage.bitcask.chain`).
 """
 
 from __future__ import annotations
@@ -37,27 +37,27 @@ def check(
     groups: Sequence[range] = (),
     seen: Callable[[Path], None] = lambda _file: None,
 ) -> list[Finding]:
-    """Reads and verifies all files of the directory, which must not be open (`Locked`). Empty when all is well.
+    """Verifies all files of the directory and returns the findings, which are empty if it is intact.
 
-    `seen` is called with each data file that was read. The other arguments are those of `Bitcask`. Chains are not tried
-    if `groups` that were cleared are not among them. Raises `NewerFormat` for files that it cannot verify.
+    `seen` is called with each data file after it was read. The other arguments are those of `Bitcask`. Chains are not
+    checked if a cleared group is missing from `groups`. Raises `Locked` if the directory is open, and `NewerFormat`.
     """
     path = Path(path)
     refuse_newer(path)
     lock_fd = _lock(path)
     try:
-        findings = _judge_ends(path, _check(path, seen))
+        findings = _classify_torn_tails(path, _check(path, seen))
         if not any(finding.is_damage for finding in findings):
             with suppress(UnknownGroup):
-                findings += _check_chains(path, _Watched(buckets, bucket_of, hidden, groups))
+                findings += _check_chains(path, _OrphanTrackingKeydir(buckets, bucket_of, hidden, groups))
         return findings
     finally:
         if lock_fd >= 0:
             os.close(lock_fd)
 
 
-class _Spectator(Disk):
-    """Changes nothing."""
+class _ReadOnlyDisk(Disk):
+    """A disk that opens files read-only and ignores truncations and removals."""
 
     def open(self, path: Path) -> int:
         return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -67,8 +67,8 @@ class _Spectator(Disk):
     def unlink(self, path: Path) -> None: ...
 
 
-def _judge_ends(path: Path, findings: list[Finding]) -> list[Finding]:
-    """An unfinished frame is torn if opening would cut it, and damage if opening would refuse."""
+def _classify_torn_tails(path: Path, findings: list[Finding]) -> list[Finding]:
+    """Reclassifies incomplete frames as corruption if recovery would refuse them instead of truncating them."""
     if not any(finding.kind == "torn" for finding in findings):
         return findings
     try:
@@ -82,54 +82,54 @@ def _judge_ends(path: Path, findings: list[Finding]) -> list[Finding]:
 
 
 def last_index(path: Path) -> int:
-    """The index that opening the directory would arrive at; 0 if there is none. Raises `Damaged`."""
+    """Returns the index that recovery would reach, or 0 if there is no data. Raises `Damaged`."""
     if not path.is_dir():
         return 0
-    with Recovery(path, Keydir(1, None, groups=[range(1)]), 1024, _Spectator()).look() as index:
+    with Recovery(path, Keydir(1, None, groups=[range(1)]), 1024, _ReadOnlyDisk()).dry_run() as index:
         return index
 
 
-class _Watched(Keydir):
-    """Remembers deltas without anything before them, until something behind them shows that they are dead."""
+class _OrphanTrackingKeydir(Keydir):
+    """A keydir that tracks deltas without a base, until a later record shows that they are dead."""
 
     def __init__(
         self, buckets: int, bucket_of: Callable[[bytes], int] | None, hidden: int | range, groups: Sequence[range]
     ) -> None:
         super().__init__(buckets, bucket_of, hidden, groups)
-        self.stray: dict[bytes, int] = {}
+        self.orphans: dict[bytes, int] = {}
 
     def put(self, bucket: int, key: bytes, location: int, field: int) -> None:
-        self.stray.pop(key, None)
+        self.orphans.pop(key, None)
         if field < 0 and key not in self.buckets[bucket]:
-            self.stray[key] = location
+            self.orphans[key] = location
         super().put(bucket, key, location, field)
 
     def load(self, number: int, keys: list[bytes], places: Iterable[int]) -> None:
-        for key in keys if self.stray else ():
-            self.stray.pop(key, None)
+        for key in keys if self.orphans else ():
+            self.orphans.pop(key, None)
         super().load(number, keys, places)
 
     def delete(self, bucket: int, key: bytes) -> None:
-        self.stray.pop(key, None)
+        self.orphans.pop(key, None)
         super().delete(bucket, key)
 
     def clear(self, key: bytes = b"") -> None:
         group = self.group_of(key) if key else range(len(self.buckets))
-        self.stray = {each: at for each, at in self.stray.items() if self.bucket_of(each) not in group}
+        self.orphans = {each: at for each, at in self.orphans.items() if self.bucket_of(each) not in group}
         super().clear(key)
 
 
-def _check_chains(path: Path, keydir: _Watched) -> list[Finding]:
-    """Deltas that are in use and cannot be applied."""
+def _check_chains(path: Path, keydir: _OrphanTrackingKeydir) -> list[Finding]:
+    """Returns a finding for each live delta that cannot be applied."""
     findings: list[Finding] = []
-    disk = _Spectator()
+    disk = _ReadOnlyDisk()
     recovery = Recovery(path, keydir, 1024, disk)
-    with recovery.look():
+    with recovery.dry_run():
         reader = Reader(path, keydir, disk, 0)
         reader.numbered = list(recovery.files)
-        for location in keydir.stray.values():
+        for location in keydir.orphans.values():
             file = recovery.files[location >> NUMBER_SHIFT].path
-            findings.append(Finding(file, offset_of(location), "damage", "it changes a value that is not there"))
+            findings.append(Finding(file, offset_of(location), "damage", "a delta has no base record"))
         for key in [key for bucket in keydir.buckets for key, place in bucket.items() if place >= CHAIN_MIN]:
             try:
                 reader.get(key)
@@ -173,8 +173,8 @@ def _check(path: Path, seen: Callable[[Path], None]) -> list[Finding]:
             if file.head.base_index != index:
                 detail = f"starts after index {file.head.base_index}, not after {index}"
                 findings.append(Finding(file.path, 32, "damage" if file.sealed else "torn", detail))
-            behind = None if newest else _base_index(path, listing.names[position + 1])
-            findings += _check_content(file, behind, name in listing.hints)
+            next_base_index = None if newest else _base_index(path, listing.names[position + 1])
+            findings += _check_content(file, next_base_index, name in listing.hints)
             index = file.index
         except Damaged as damaged:
             findings.append(Finding(damaged.file, damaged.offset, "damage", damaged.reason))
@@ -195,13 +195,13 @@ def _open(path: Path, name: Name, newest: bool) -> tuple[DataFile | None, list[F
         return None, [Finding(file_path, 0, "damage", damaged.reason)]
     if head is None or (head.first_id, head.last_id, head.generation) != name:
         os.close(fd)
-        detail = "no head" if head is None else "the head of another file"
+        detail = "no file header" if head is None else "the header belongs to another file"
         return None, [Finding(file_path, 0, "torn" if head is None and newest else "damage", detail)]
     return DataFile(file_path, name, head, 0, fd, size, Disk()), []
 
 
 def _base_index(path: Path, name: Name) -> int:
-    """The index that the file before must reach; -1 if the head cannot tell."""
+    """Returns the index at which the file `name` starts, or -1 if its header is unreadable."""
     file, _ = _open(path, name, newest=True)
     if file is None:
         return -1
@@ -209,11 +209,11 @@ def _base_index(path: Path, name: Name) -> int:
     return file.head.base_index
 
 
-def _check_content(file: DataFile, behind: int | None, has_hint: bool) -> list[Finding]:
-    """Frames, records, seal and hint of one file; leaves its last index in the file.
+def _check_content(file: DataFile, next_base_index: int | None, has_hint: bool) -> list[Finding]:
+    """Checks the frames, records, seal and hint of one file, and sets `file.index` to its last index.
 
-    `behind` is the index at which the next file goes on, None if this is the newest. Where it goes on at the end of
-    this one's frames only the seal can be torn.
+    `next_base_index` is the index at which the next file starts, or None for the newest file. If it equals this file's
+    last index, no data is missing and only the seal can be torn.
     """
     offset = FILE_HEAD_BYTES
     bad_record: int | None = None
@@ -240,14 +240,14 @@ def _check_content(file: DataFile, behind: int | None, has_hint: bool) -> list[F
     if file.sealed:
         expected.finish(file.size, file.index, file.term, file.clock_ms)
         if loaded is not None and not loaded.equals(expected):
-            findings.append(Finding(file.hint_path, 0, "damage", "does not agree with its data file"))
+            findings.append(Finding(file.hint_path, 0, "damage", "does not match its data file"))
         return findings
     if loaded is not None or file.name.generation:
-        findings.append(Finding(file.path, bad_record or offset, "damage", "a sealed file is not whole"))
+        findings.append(Finding(file.path, bad_record or offset, "damage", "a sealed file is incomplete"))
     elif not _is_zero(contents, offset):
         start = offset if bad_record is None else bad_record
-        torn = behind is None or behind == file.index
-        findings.append(Finding(file.path, start, "torn" if torn else "damage", "not a whole frame"))
+        torn = next_base_index is None or next_base_index == file.index
+        findings.append(Finding(file.path, start, "torn" if torn else "damage", "incomplete frame"))
     return findings
 
 

@@ -1,17 +1,17 @@
-"""Data files: their names, their order, and one of them as the engine holds it in memory.
+"""Data files: their names, their order, and the in-memory state of an open one.
 
-There is no manifest; the names say everything:
+There is no manifest; the file names define the log:
 
-| name                   | what it is                                                                                |
-| ---------------------- | ----------------------------------------------------------------------------------------- |
-| `000012.0.data`        | file 12 as written by batches (the newest one is the active file)                         |
-| `000003-000007.2.data` | stands for files 3 to 7 since their second merge; older generations within are leftovers  |
-| `000012.0.hint`        | the keys of the data file of the same name, for a quick start; can be made again any time |
-| `000012.0.data.tmp`    | unfinished, hints likewise; removed when the directory is opened                          |
-| `lock`                 | locked while a `Bitcask` has the directory open                                           |
-| `installed`, `moving`  | a received snapshot on its way in (see the module `snapshot`)                             |
+| name                   | meaning                                                                               |
+| ---------------------- | ------------------------------------------------------------------------------------- |
+| `000012.0.data`        | file 12 as written by commits; the newest such file is the active one                 |
+| `000003-000007.2.data` | the second-generation merge of files 3 to 7; older generations of these are leftovers |
+| `000012.0.hint`        | the keys of the data file with the same name, for fast startup; can be rebuilt        |
+| `000012.0.data.tmp`    | an incomplete data file (likewise for hints), removed when the directory is opened    |
+| `lock`                 | locked while a `Bitcask` has the directory open                                       |
+| `installed`, `moving`  | directories of a snapshot that is being installed (see the module `snapshot`)         |
 
-Ids start at 1 and have no gaps, so a missing file is noticed.
+Ids start at 1 and have no gaps, so a missing file is detected.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _NAME = re.compile(r"(\d{6,})(?:-(\d{6,}))?\.(\d+)\.(data|hint)")
 
 
 class Name(NamedTuple):
-    """What the name of a data or hint file says. Sorts in the order of the log."""
+    """The parsed name of a data or hint file. Names sort in log order."""
 
     first_id: int
     last_id: int
@@ -52,7 +52,7 @@ class Name(NamedTuple):
 
     @classmethod
     def parse(cls, name: str) -> tuple[Name, str] | None:
-        """The name and its suffix, or None when it is not one of ours."""
+        """Returns the parsed name and its suffix, or None if `name` is not a data or hint file name."""
         match = _NAME.fullmatch(name)
         if match is None:
             return None
@@ -61,12 +61,12 @@ class Name(NamedTuple):
         return (parsed, "." + kind) if f"{parsed}.{kind}" == name else None
 
     def replaces(self, other: Name) -> bool:
-        """Whether this file is a merge of `other`, maybe of others besides."""
+        """Whether this file is the result of a merge that included `other`."""
         return self.generation > other.generation and self.first_id <= other.first_id and self.last_id >= other.last_id
 
 
 class Listing(NamedTuple):
-    """What lies in a directory: the files of the log in order, those that have a hint, and what can go."""
+    """A directory's contents: the data files in log order, those that have a hint, and the removable leftovers."""
 
     names: list[Name]
     hints: set[Name]
@@ -74,7 +74,7 @@ class Listing(NamedTuple):
 
 
 def list_directory(path: Path) -> Listing:
-    """Reads the names in `path`. Raises `Damaged` when a file of the log is missing or two of them overlap."""
+    """Lists the files in `path`. Raises `Damaged` if a data file is missing or two of them overlap."""
     data: list[Name] = []
     hints: set[Name] = set()
     leftovers: list[Path] = []
@@ -93,17 +93,17 @@ def list_directory(path: Path) -> Listing:
     expected = 1
     for name in names:
         if name.first_id != expected:
-            raise Damaged(path / f"{name}{DATA_SUFFIX}", 0, f"the log goes on with file {expected}, which is missing")
+            raise Damaged(path / f"{name}{DATA_SUFFIX}", 0, f"data file {expected} of the log is missing")
         expected = name.last_id + 1
     return Listing(names, hints.intersection(names), leftovers)
 
 
 class DataFile:
-    """One data file, open for reading and, until it is sealed, for writing.
+    """An open data file. It is writable until it is sealed.
 
-    `number` is what locations in the keydir call it: handed out in the order of opening, never used again, so that a
-    file and its merge can be told apart. `length` counts the bytes in use, `size` those of the file itself, which is
-    longer (and zero behind `length`) until it is sealed. `index`, `term` and `clock_ms` are those of the last frame.
+    `number` identifies it in keydir locations; a merge result has a different number from its sources (see
+    `Bitcask.take_number`). `length` is the number of bytes in use, and `size` the size of the file, which is larger and
+    zero-filled until it is sealed. `index`, `term` and `clock_ms` come from the last frame.
     """
 
     __slots__ = (
@@ -146,14 +146,14 @@ class DataFile:
         self.index = head.base_index
         self.term = 0
         self.clock_ms = 0
-        self.named = False  # the directory entry is known to be on the disk
+        self.named = False  # the directory entry is known to be durable
         self.sealed = False
         self.hinted = False
-        self.rows = 0  # of all records, alive or not; behind the last clear alone if they were counted by the hint
-        self.put_bytes = 0  # of all records with a value, alive or not
-        self.tombstone_bytes = 0  # of tombstones and clears
+        self.rows = 0  # records, live or dead; a count from a hint starts at the last clear
+        self.put_bytes = 0  # the size of all records with a value, live or dead
+        self.tombstone_bytes = 0  # the size of all tombstones and clears
         self.tallied = False
-        self.live_bytes = 0  # known once tallied: bytes of the records in use, as of then
+        self.live_bytes = 0  # the size of the live records at the last tally
         self.pins = 0  # sync points that may still use `fd`
         self.retired = False
 
@@ -161,10 +161,10 @@ class DataFile:
     def create(
         cls, directory: Path, head: FileHead, number: int, size: int, disk: Disk, *, synced: bool = False
     ) -> DataFile:
-        """Makes a new, empty file, `size` bytes long; leaves none behind when that fails.
+        """Creates an empty data file of `size` bytes. If that fails, no file is left.
 
-        With `synced` it appears at once with its head on the disk (its name is left to the caller); otherwise nothing
-        waits for the disk.
+        With `synced`, the file appears atomically with a durable header, and the caller must sync the directory.
+        Otherwise nothing is synced.
         """
         name = Name(head.first_id, head.last_id, head.generation)
         path = directory / f"{name}{DATA_SUFFIX}"
@@ -188,18 +188,18 @@ class DataFile:
 
     @property
     def clean(self) -> bool:
-        """Whether all records with a value were in use at the last tally."""
+        """Whether all records with a value were live at the last tally."""
         return self.tallied and self.live_bytes == self.put_bytes
 
     def count(self, records: Records) -> None:
-        """Takes note of records that the file has."""
+        """Adds `records` to the file's record count and byte totals."""
         gone = sum(records.row(position)[4] for position, (kind, _) in records.specials.items() if kind in _VALUELESS)
         self.rows += len(records.keys)
         self.put_bytes += records.size - gone
         self.tombstone_bytes += gone
 
     def contents(self, *, ahead_bytes: int = AHEAD_BYTES) -> Contents:
-        """The file as it is now, to be read as a buffer; what cannot be read raises `Damaged`."""
+        """Returns a buffer view of the file at its current size. Read errors raise `Damaged`."""
         return Contents(self.path, self.fd, self.size, Damaged, ahead_bytes=ahead_bytes, read=self.disk.read)
 
     def truncate(self, size: int) -> None:
@@ -207,7 +207,7 @@ class DataFile:
         self.size = size
 
     def unpin(self) -> None:
-        """A sync point no longer needs `fd`."""
+        """Releases a sync point's hold on `fd`."""
         self.pins -= 1
         if self.retired:
             self.retire()
@@ -236,5 +236,5 @@ def lock(path: Path) -> int:
 
 
 def is_last(fd: int) -> bool:
-    """Whether nothing else leads to the file of `fd`: no name, and no other opening of it, by whatever process."""
+    """Whether `fd` is the last reference to its file: it has no links and no process has it open otherwise."""
     return not (os.fstat(fd).st_nlink or platform.is_open_elsewhere(fd))

@@ -1,10 +1,10 @@
-"""Which keys are due: an index over the deadlines of one shard's keys, for active expiry and for exact counts.
+"""An index of a shard's keys by expiry time, for active expiry and exact key counts.
 
-The storage's `expires` (key to deadline) is the truth. `Deadlines` hears of each deadline that is set, not of those
-that are changed or removed: it checks an entry against `expires` when its time comes.
+The engine's `expires` (key to deadline) is authoritative. `Deadlines` is notified when a deadline is set, but not when
+one is replaced or removed, so it checks each entry against `expires` when the entry falls due.
 
-Keys lie in lists by the second in which they are due; only those of the present second are sorted. If more than three
-quarters of the entries are stale, some lists are cleaned with each deadline that is set.
+Keys are grouped in lists by the second in which they expire, and only the current second is sorted. When more than
+three quarters of the entries are stale, each new deadline also cleans part of a list.
 """
 
 from __future__ import annotations
@@ -17,28 +17,28 @@ from typing import Final
 from respkv.storage.delta import expiry_of
 from respkv.storage.record import CLEAR_FIELD
 
-_SECOND_BITS: Final = 10  # of milliseconds: a second has 1024
-_SLACK: Final = 1000  # so many stale entries are not worth cleaning
+_SECOND_BITS: Final = 10  # a "second" here is 1024 ms
+_SLACK: Final = 1000  # stale entries that are tolerated without cleaning
 _CLEANED_AT_ONCE: Final = 2000
 _SECONDS_SAMPLED: Final = 1000
 
 
 class Deadlines:
-    """`expires` is kept by its owner: key to Unix time in milliseconds."""
+    """Indexes `expires`, a mapping from key to Unix milliseconds that the caller keeps up to date."""
 
     def __init__(self, expires: Mapping[bytes, int]) -> None:
         self._expires = expires
         self._keys: dict[int, list[bytes]] = {}  # by second
-        self._seconds: list[int] = []  # those that there are, as a heap
-        self._entries = 0  # in all lists
-        self._near: list[tuple[int, bytes]] = []  # those due in this second, as a heap
+        self._seconds: list[int] = []  # a heap of the seconds in `_keys`
+        self._entries = 0  # the number of entries in all lists
+        self._near: list[tuple[int, bytes]] = []  # a heap of the entries that expire in the current second
         self._due: dict[bytes, int] = {}
         self._to_clean: list[int] = []  # seconds; the last one is being cleaned
-        self._cleaned: list[bytes] = []  # what is left of it so far
+        self._cleaned: list[bytes] = []  # the live entries found in that second so far
         self.add_all(expires, expires.values())
 
     def add_all(self, keys: Iterable[bytes], deadlines: Iterable[int]) -> None:
-        """`expires` has got these deadlines."""
+        """Indexes deadlines that were just set in `expires`."""
         by_second, count = self._keys, 0
         for key, at_ms in zip(keys, deadlines, strict=True):
             second = at_ms >> _SECOND_BITS
@@ -62,7 +62,7 @@ class Deadlines:
         self.add_all([key for key, _ in expiring], [at_ms for _, at_ms in expiring])
 
     def due(self, now_ms: int, limit: int) -> list[bytes]:
-        """At most `limit` keys whose deadline is at or before `now_ms`. They come again until they are removed."""
+        """Returns up to `limit` keys that expire at or before `now_ms`. A key is returned again until it is deleted."""
         self._advance(now_ms)
         expires = self._expires
         found: list[bytes] = []
@@ -119,14 +119,14 @@ class Deadlines:
                 due[key] = at_ms
 
     def _drop(self, stale: list[bytes]) -> None:
-        """Removes keys from `_due` that are not due: they have changed, or the clock went back."""
+        """Removes keys from `_due` whose deadline has changed, or is in the future because the clock went back."""
         for key in stale:
             at_ms = self._due.pop(key)
             if self._expires.get(key) == at_ms:
                 heappush(self._near, (at_ms, key))
 
     def _clean(self, count: int) -> None:
-        """Looks at so many entries, and drops the stale ones."""
+        """Examines up to `count` entries and drops the stale ones."""
         count = min(count, _CLEANED_AT_ONCE)
         if not self._to_clean:
             self._to_clean = list(self._keys)

@@ -1,36 +1,34 @@
-"""Frames: what makes a batch of records one append that is there as a whole or not at all; and the head of a data file.
+"""The format of data files: a file header, followed without gaps by frames that each hold one atomic batch.
 
-All integers are little endian. A data file is a head followed by frames without gaps.
+All integers are little endian. The file header has 64 bytes:
 
-File head, 64 bytes:
+| offset | bytes | field      | meaning                                                                          |
+| ------ | ----- | ---------- | -------------------------------------------------------------------------------- |
+| 0      | 8     | magic      | `RKVDATA1`                                                                       |
+| 8      | 8     | salt       | random, the same in all files of a directory; part of every frame's checksum     |
+| 16     | 8     | first_id   | the first file id that this file covers; a merge result may cover several        |
+| 24     | 8     | last_id    | the last file id that this file covers                                           |
+| 32     | 8     | base_index | the index of the last frame before this file                                     |
+| 40     | 4     | generation | 0 as written by commits, incremented by each merge                               |
+| 44     | 16    | -          | zero                                                                             |
+| 60     | 4     | crc        | crc32 of the preceding 60 bytes                                                  |
 
-| offset | bytes | field      | meaning                                                                                |
-| ------ | ----- | ---------- | -------------------------------------------------------------------------------------- |
-| 0      | 8     | magic      | `RKVDATA1`                                                                             |
-| 8      | 8     | salt       | random, the same in all files of a directory; enters the checksum of every frame       |
-| 16     | 8     | first_id   | the ids this file stands for, first to last; more than one after a merge               |
-| 24     | 8     | last_id    |                                                                                        |
-| 32     | 8     | base_index | index of the last frame before this file, where the file joins the one before it     |
-| 40     | 4     | generation | 0 as written by batches, one more with each merge                                      |
-| 44     | 16    | -          | zero                                                                                   |
-| 60     | 4     | crc        | crc32 of the 60 bytes before it                                                        |
+A frame header has 48 bytes and is followed by `body_bytes` of records:
 
-Frame header, 48 bytes, followed by `body_bytes` of records:
+| offset | bytes | field        | meaning                                                                        |
+| ------ | ----- | ------------ | ------------------------------------------------------------------------------ |
+| 0      | 4     | magic        | `RKVB` for a batch; `RKVS` for the seal, an empty frame that ends a full file  |
+| 4      | 4     | crc          | crc32 of the next 40 bytes, seeded with the file's seed plus the frame offset  |
+| 8      | 8     | body_bytes   | the size of the records                                                        |
+| 16     | 8     | index        | the index in the caller's log whose effects the frame holds; never decreases   |
+| 24     | 8     | term         | the term at that index, stored for the caller                                  |
+| 32     | 8     | clock_ms     | the caller's clock at that index, stored for the caller                        |
+| 40     | 8     | synced_index | the highest index known to be durable when this frame was written              |
 
-| offset | bytes | field        | meaning                                                                              |
-| ------ | ----- | ------------ | ------------------------------------------------------------------------------------ |
-| 0      | 4     | magic        | `RKVB`: a batch; `RKVS`: the seal, an empty frame that ends a finished file          |
-| 4      | 4     | crc          | crc32 of the 40 bytes after it, started from the file's seed plus the frame's offset |
-| 8      | 8     | body_bytes   |                                                                                      |
-| 16     | 8     | index        | position in the caller's log whose effects the frame holds; never falls              |
-| 24     | 8     | term         | of that position; kept for the caller                                                |
-| 32     | 8     | clock_ms     | the caller's clock there; kept for the caller                                        |
-| 40     | 8     | synced_index | the highest index that was known to be on the disk when this frame was written       |
+The seed is the crc32 of the salt, file ids and generation. A frame is therefore valid at only one offset of one file,
+and a client cannot store a value that recovery would mistake for a frame.
 
-The seed is the crc32 of salt and file ids. So a frame is valid in one place of one file only, and nobody who can store
-values can make bytes that recovery would take for a frame.
-
-A frame is whole when its header holds and its records, each with its own checksum, fill its body exactly.
+A frame is complete if its header is valid and its records, each with a valid checksum, fill its body exactly.
 """
 
 from __future__ import annotations
@@ -56,7 +54,7 @@ _U32 = Struct("<I")
 
 
 class FileHead(NamedTuple):
-    """The fixed start of a data file."""
+    """The header of a data file."""
 
     salt: int
     first_id: int
@@ -71,7 +69,7 @@ class FileHead(NamedTuple):
 
     @classmethod
     def decode(cls, data: bytes) -> FileHead | None:
-        """The head in the first 64 bytes of `data`, or None when it is not intact."""
+        """Decodes the header in the first 64 bytes of `data`, or returns None if it is invalid."""
         if len(data) < FILE_HEAD_BYTES or crc32(data[:60]) != _U32.unpack_from(data, 60)[0]:
             return None
         magic, salt, first_id, last_id, base_index, generation = _FILE_HEAD.unpack_from(data)
@@ -79,18 +77,18 @@ class FileHead(NamedTuple):
 
     @property
     def seed(self) -> int:
-        """Where the checksums of this file's frames start."""
+        """The initial value for the checksums of this file's frame headers."""
         return crc32(_SEED.pack(self.salt, self.first_id, self.last_id, self.generation))
 
 
 class Frame(NamedTuple):
-    """A frame header as found at `offset`; the body is `buffer[body_start:body_end]`."""
+    """A decoded frame header at `offset`. The frame's body is `buffer[body_start:body_end]`."""
 
     offset: int
     is_seal: bool
     body_start: int
     body_end: int
-    index: int  # type: ignore[assignment]  # the tuple's own method of that name is of no use here
+    index: int  # type: ignore[assignment]  # shadows the unused tuple.index
     term: int
     clock_ms: int
     synced_index: int
@@ -106,13 +104,13 @@ def encode_head(
     synced_index: int,
     magic: bytes = BATCH_MAGIC,
 ) -> bytes:
-    """The header of a frame that will lie at `offset` of a file with this seed."""
+    """Encodes the header of a frame to be written at `offset` of a file with this seed."""
     fields = _FRAME_FIELDS.pack(body_bytes, index, term, clock_ms, synced_index)
     return magic + _U32.pack(crc32(fields, seed + offset & 0xFFFFFFFF)) + fields
 
 
 def decode_head(buffer: Contents | bytes, seed: int, offset: int, end: int) -> Frame | None:
-    """The frame header at `offset`, or None when it is not intact or the frame does not end by `end`."""
+    """Decodes the frame header at `offset`. Returns None if it is invalid or the frame extends beyond `end`."""
     body_start = offset + FRAME_HEAD_BYTES
     if body_start > end:
         return None
@@ -127,16 +125,16 @@ def decode_head(buffer: Contents | bytes, seed: int, offset: int, end: int) -> F
 
 
 def frames(buffer: Contents | bytes, seed: int, start: int, end: int) -> Iterator[Frame]:
-    """The frames of `buffer[start:end]` in order, up to the first place that is not one (only headers are verified)."""
+    """Yields the consecutive frames in `buffer[start:end]` up to the first invalid header. Bodies are not verified."""
     while (frame := decode_head(buffer, seed, start, end)) is not None:
         yield frame
         start = frame.body_end
 
 
 def find_headers(buffer: Contents | bytes, seed: int, start: int, end: int) -> Iterator[Frame]:
-    """Every intact frame header anywhere from `start` on, for recovery to learn what lay behind a bad place.
+    """Yields every valid frame header at any offset from `start`, so that recovery can see past a bad frame.
 
-    Bodies are neither looked at nor skipped. A header whose body reaches beyond `end` counts: it was written.
+    Bodies are neither verified nor skipped. A header whose body extends beyond `end` is included, since it was written.
     """
     prefix = BATCH_MAGIC[:3]
     at = buffer.find(prefix, start, end)

@@ -1,31 +1,31 @@
-"""Hint files: where the keys of one sealed data file lie, so that opening need not read the values.
+"""Hint files: the keys and record locations of one sealed data file, so that recovery need not read the values.
 
-A hint is made from its data file and can be made again from it at any time. It is believed only when both of its
-checksums hold and it names the very data file beside it; otherwise the data file is read.
+A hint can be rebuilt from its data file at any time. It is trusted only if both of its checksums are valid and its seed
+matches the data file; otherwise recovery scans the data file.
 
-Columns, not rows, so that loading is a few passes in C. All integers are little endian.
+The layout is columnar, so that loading takes a few passes in C. All integers are little endian.
 
-| bytes          | field           | meaning                                                                          |
-| -------------- | --------------- | -------------------------------------------------------------------------------- |
-| 8              | magic           | `RKVHINT1`                                                                       |
-| 4              | head crc        | crc32 of the rest of the head, from here to the first column                     |
-| 4              | column crc      | crc32 of all columns                                                             |
-| 4              | seed            | that of the data file (its salt, ids and generation)                             |
-| 4              | cleared         | 1: the file clears all; only records behind the last such one are listed         |
-| 8              | data_bytes      | length of the data file                                                          |
-| 8 each         | index, term, clock_ms | of its last frame                                                          |
-| 8              | put_bytes       | size of all its records that have a value                                        |
-| 8              | tombstone_bytes | size of its tombstones and clears                                                |
-| 8 each         | rows, specials, key_blob_bytes | lengths of the columns                                            |
-| 8 x rows       | places          | `offset << 12 | size` as in a location, in the order of the file                 |
-| 4 x rows       | key lengths     |                                                                                  |
-| 8 x specials   | special rows    | numbers of the rows that are not plain puts, ascending                           |
-| 8 x specials   | special expiry  | i64 expire_ms of each as in its record; -2^63 for a tombstone, one more for a    |
-|                |                 | clear with a key                                                                 |
-| key_blob_bytes | keys            | one after the other                                                              |
+| bytes          | field                          | meaning                                                       |
+| -------------- | ------------------------------ | ------------------------------------------------------------- |
+| 8              | magic                          | `RKVHINT1`                                                    |
+| 4              | head crc                       | crc32 of the rest of the header, up to the first column       |
+| 4              | column crc                     | crc32 of all columns                                          |
+| 4              | seed                           | the data file's seed (from its salt, ids and generation)      |
+| 4              | cleared                        | 1 if the file clears all keys; only later records are listed  |
+| 8              | data_bytes                     | the length of the data file                                   |
+| 8 each         | index, term, clock_ms          | from the data file's last frame                               |
+| 8              | put_bytes                      | the size of all its records that have a value                 |
+| 8              | tombstone_bytes                | the size of its tombstones and clears                         |
+| 8 each         | rows, specials, key_blob_bytes | the lengths of the columns                                    |
+| 8 x rows       | places                         | `offset << 12 | size` as in a location, in file order         |
+| 4 x rows       | key lengths                    |                                                               |
+| 8 x specials   | special rows                   | the ascending numbers of rows that expire, delete or patch    |
+| 8 x specials   | special expiry                 | i64 expire_ms of each, as in its record; -2^63 for a          |
+|                |                                | tombstone, and -2^63 + 1 for a clear with a key               |
+| key_blob_bytes | keys                           | concatenated                                                  |
 
-A key may be listed several times; the last counts. Rows that have been overwritten since are listed all the same: what
-overwrote them may not be on the disk yet.
+A key may be listed several times; its last row wins. Overwritten rows are listed too, because the record that overwrote
+them may not be durable yet.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _CLEAR = _TOMBSTONE + 1
 
 
 def _little(column: array[int]) -> array[int]:
-    """The column as it is on the disk; its own inverse."""
+    """Converts a column between native and little-endian byte order, in either direction."""
     if sys.byteorder == "little":
         return column
     column = column[:]
@@ -62,7 +62,7 @@ def _little(column: array[int]) -> array[int]:
 
 
 class Hint:
-    """The content of one hint file. Being built, it takes the records of a data file with `add`, in order."""
+    """The content of one hint file. To build one, pass the records of a data file to `add` in order."""
 
     __slots__ = (
         "_blob",
@@ -104,11 +104,11 @@ class Hint:
 
     @property
     def size_bytes(self) -> int:
-        """Of the columns in the file."""
+        """The size of the columns on disk."""
         return 12 * len(self._places) + 16 * len(self._special_rows) + len(self._blob)
 
     def add(self, record_type: int, expire_ms: int, key: bytes, offset: int, size: int) -> None:
-        """Takes note of one record, verified by the caller."""
+        """Adds one record, which the caller has verified."""
         if record_type == record.CLEAR and not key:
             self._reset()
             self.cleared = True
@@ -127,7 +127,7 @@ class Hint:
         self._blob += key
 
     def extend(self, records: Records) -> None:
-        """Takes note of many, verified by the caller."""
+        """Adds several records, which the caller has verified."""
         if records.specials:
             for row in records.rows():
                 self.add(*row)
@@ -138,18 +138,21 @@ class Hint:
         self._blob += b"".join(records.keys)
 
     def finish(self, data_bytes: int, index: int, term: int, clock_ms: int) -> None:
-        """Takes note of the sealed data file's length and last frame."""
+        """Records the length and the last frame of the sealed data file."""
         self.data_bytes, self.index, self.term, self.clock_ms = data_bytes, index, term, clock_ms
 
     def keys_and_places(self, start_row: int, start_byte: int, count: int) -> tuple[list[bytes], array[int], int]:
-        """Keys and places of up to `count` rows; the keys start at `start_byte`, and end at the byte returned."""
+        """Returns the keys and places of up to `count` rows, and the end of their keys in the key column.
+
+        `start_byte` is the offset of the first key in that column.
+        """
         lengths = self._lengths[start_row : start_row + count]
         end_byte = start_byte + sum(lengths)
         keys = split_keys(self._blob[start_byte:end_byte], lengths)
         return keys, self._places[start_row : start_row + count], end_byte
 
     def load_columns(self, columns: memoryview, rows: int, specials: int) -> None:
-        """Takes the columns of a file, whose lengths have been checked."""
+        """Loads the columns of a hint file whose lengths have been validated."""
         ends = list(accumulate((8 * rows, 4 * rows, 8 * specials, 8 * specials)))
         starts = [0, *ends]
         for column, start, end in zip(
@@ -161,7 +164,7 @@ class Hint:
         self._blob = bytearray(columns[ends[-1] :])
 
     def apply(self, keydir: Keydir, number: int) -> None:
-        """Does to the keydir what the records of the data file, under this number, would do."""
+        """Updates the keydir as replaying the data file would, given that file's `number`."""
         if self.cleared:
             keydir.clear()
         keys = split_keys(self._blob, self._lengths)
@@ -182,11 +185,11 @@ class Hint:
                 put(bucket_of(key), key, base | place, expire_ms)
 
     def equals(self, other: Hint) -> bool:
-        """Whether both would do the same to a keydir."""
+        """Whether both hints have the same content."""
         return all(getattr(self, name) == getattr(other, name) for name in self.__slots__)
 
     def write(self, path: Path, seed: int, disk: Disk) -> Steps:
-        """Writes and syncs a hint file; the hint is to be left alone meanwhile."""
+        """Writes and syncs a hint file. The hint must not be modified meanwhile."""
         fd = disk.create(path)
         try:
             yield Task(lambda: self._write(fd, seed, disk), optional=True)
@@ -221,7 +224,7 @@ class Hint:
 
 
 def read(path: Path, file: DataFile) -> Hint | None:
-    """The hint of `file`, or None when there is none or it is not to be believed."""
+    """Loads the hint of `file`, or returns None if it is missing, corrupt or belongs to another file."""
     try:
         data = path.read_bytes()
     except OSError:
@@ -231,14 +234,14 @@ def read(path: Path, file: DataFile) -> Hint | None:
     magic, head_crc, column_crc, seed, cleared, *numbers = _HEAD.unpack_from(data)
     rows, specials, blob_bytes = numbers[6:]
     view = memoryview(data)
-    whole = (
+    is_valid = (
         magic == MAGIC
         and crc32(view[12 : _HEAD.size]) == head_crc
         and seed == file.seed
         and len(data) == _HEAD.size + 12 * rows + 16 * specials + blob_bytes
         and crc32(view[_HEAD.size :]) == column_crc
     )
-    if not whole:
+    if not is_valid:
         return None
     hint = Hint()
     hint.cleared = bool(cleared)

@@ -1,14 +1,13 @@
-"""The keydir: where the newest record of every key lies.
+"""The keydir: the in-memory map from every key to the location of its newest record.
 
-A location is one int: `number << 44 | offset << 12 | size`, where `number` names an open data file (see `DataFile`),
-`offset` is the record's first byte and `size` its bytes, 4095 standing for "4095 or more: the record's header knows".
-Below 65,536 files an int of this kind takes 32 bytes, above a few bytes more; it never has more than 64 bits. A key
-whose value was changed in part has several records in use, and a longer int for them all: see
-`respkv.storage.bitcask.chain`.
+A location is one int, `number << 44 | offset << 12 | size`. `number` identifies an open data file (see `DataFile`),
+`offset` is the record's first byte, and `size` is its length, where 4095 means "4095 or more; read the record's
+header". A location has at most 64 bits, and takes 32 bytes of memory for file numbers below 65,536 and a few more
+above. A key with deltas has several live records, which one larger int locates: see `respkv.storage.bitcask.chain`.
 
-Keys live in `buckets`, one dict each, so that a caller who buckets by hash slot can count, scan and move a slot's keys.
-Keys with an expiry are in `expires` as well; all others cost nothing there. The `hidden` buckets are for the caller's
-own keys: they are left out where keys are counted or listed.
+Keys are divided into `buckets`, one dict each, so that a caller who buckets by hash slot can count, scan and move a
+slot's keys. Only keys with an expiry are also in `expires`. The `hidden` buckets hold the caller's internal keys, which
+are neither counted nor listed.
 """
 
 from __future__ import annotations
@@ -28,12 +27,12 @@ from respkv.storage.errors import UnknownGroup
 NUMBER_SHIFT = 44
 OFFSET_MASK = 0xFFFFFFFF
 FILE_BYTES_MAX = 1 << 32
-"""No data file may be longer than an offset can say."""
+"""The maximum size of a data file, limited by the 32-bit offset in a location."""
 
 FILES_MAX = 1 << 64 - NUMBER_SHIFT
-"""So many numbers there are for open files."""
+"""The number of distinct file numbers in a location."""
 
-_DISCARD_BUCKETS = 16  # few: the allocator gives whole arenas back near the end, which takes its time
+_DISCARD_BUCKETS = 16  # kept small: near the end the allocator releases whole arenas, which is slow
 
 
 def locate(number: int, offset: int, size: int) -> int:
@@ -43,15 +42,15 @@ def locate(number: int, offset: int, size: int) -> int:
 
 
 def locate_all(number: int, offset: int, sizes: list[int]) -> Iterable[int]:
-    """The locations of records of these sizes that lie one after the other, the first at `offset`."""
+    """Returns the locations of adjacent records with these sizes, the first of which is at `offset`."""
     if not sizes:
         return ()
     first, size = number << NUMBER_SHIFT | offset << OFFSET_SHIFT, sizes[0]
-    if sizes.count(size) == len(sizes):  # as many clients write
+    if sizes.count(size) == len(sizes):  # uniform sizes are common
         first, step = first | min(size, SIZE_MASK), size << OFFSET_SHIFT
         return range(first, first + step * len(sizes), step)
     starts = accumulate([size << OFFSET_SHIFT for size in sizes], initial=first)
-    # Not added: a sum has a spare digit, which takes 16 bytes more.
+    # Use OR, not addition: CPython allocates a spare digit for a sum, which costs 16 more bytes per key.
     return map(or_, starts, sizes if max(sizes) < SIZE_MASK else [min(size, SIZE_MASK) for size in sizes])
 
 
@@ -60,7 +59,7 @@ def offset_of(location: int) -> int:
 
 
 class Keydir:
-    """The buckets and expiries of one `Bitcask`, and the ways in which records change them."""
+    """The buckets and expiries of one `Bitcask`, with the operations that apply records to them."""
 
     def __init__(
         self,
@@ -82,21 +81,21 @@ class Keydir:
         return sum(map(len, self.buckets)) - sum(map(len, self.buckets[self.hidden.start : self.hidden.stop]))
 
     def __iter__(self) -> Iterator[bytes]:
-        """Every key, bucket by bucket; a bucket's keys are taken when its turn comes."""
+        """Yields every key that is not hidden. Each bucket's keys are copied when the iteration reaches it."""
         shown = chain(islice(self.buckets, self.hidden.start), islice(self.buckets, self.hidden.stop, None))
         for bucket in filter(None, shown):
             yield from list(bucket)
 
     def group_of(self, key: bytes) -> range:
-        """The buckets that are cleared together with that of `key`. Raises `UnknownGroup`."""
+        """Returns the group of buckets that contains the bucket of `key`. Raises `UnknownGroup`."""
         bucket = self.bucket_of(key)
         for group in self._groups:
             if bucket in group:
                 return group
-        raise UnknownGroup(f"the group of {key!r:.40} was cleared, and nobody has said what that is")
+        raise UnknownGroup(f"the group of {key!r:.40} was cleared, but it is not among the configured groups")
 
     def clear(self, key: bytes = b"") -> None:
-        """Forgets every key at once, or those in the group of `key`; the memory comes back through `discard`."""
+        """Removes every key at once, or every key in the group of `key`. `discard` frees the memory later."""
         if key:
             group = self.group_of(key)
             gone = list(filter(None, self.buckets[group.start : group.stop]))
@@ -109,11 +108,11 @@ class Keydir:
         self._discarded += filter(None, self.buckets)
         if self.expires:
             self._discarded.append(self.expires)
-        self.buckets[:] = [{} for _ in self.buckets]  # in place: others hold the list
+        self.buckets[:] = [{} for _ in self.buckets]  # in place, because other objects refer to the list
         self.expires = {}
 
     def discard(self) -> bool:
-        """Frees a part of what `clear` left; False when nothing is left."""
+        """Frees part of the memory that `clear` left. Returns False when nothing is left to free."""
         keys = 0
         for _ in range(_DISCARD_BUCKETS):
             if not self._discarded or keys > 20_000:
@@ -127,11 +126,11 @@ class Keydir:
         return bool(self._discarded)
 
     def put(self, bucket: int, key: bytes, location: int, field: int) -> None:
-        """The record at `location` is the newest of `key`. `field`: what it has as its `expire_ms`."""
+        """Makes the record at `location` the newest of `key`. `field` is the record's `expire_ms` field."""
         keys, expire_ms = self.buckets[bucket], field
         if field < 0:
             before = keys.get(key)
-            if before is None:  # it is dead: what comes behind it in the log says more
+            if before is None:  # a delta without a base is dead; a later record supersedes it
                 return
             location, expire_ms = extended(before, location, field), expiry_of(field)
         keys[key] = location
@@ -143,11 +142,11 @@ class Keydir:
     def put_all(
         self, buckets: list[int], keys: list[bytes], locations: Iterable[int], fields: Sequence[int] = ()
     ) -> None:
-        """`put` for each of `keys`, with the bucket, the location and the field beside it; without `fields` none of
-        them expires.
+        """Calls the equivalent of `put` for each key with its bucket, location and field. Without `fields` no key
+        expires.
 
-        Nearly all of that is waiting for memory. So it is done in passes that do little with each bucket: the processor
-        then waits for several at once. They find the dicts, touch the heads of their tables, and change them.
+        The cost is almost all cache misses, so the work is split into passes that do little per bucket, which lets the
+        CPU overlap the misses. The passes find the dicts, touch their tables, and then update them.
         """
         chosen = itemgetter(*buckets)(self.buckets) if len(buckets) > 1 else [self.buckets[one] for one in buckets]
         deque(map(contains, chosen, repeat(None)), maxlen=0)
@@ -184,7 +183,7 @@ class Keydir:
         self.expires.pop(key, None)
 
     def replay(self, number: int, records: Records) -> None:
-        """Does what records of file `number` say, in order."""
+        """Applies the records of file `number` in order."""
         if not records.specials:
             self.load(number, records.keys, records.places())
             return
@@ -198,7 +197,7 @@ class Keydir:
                 self.put(bucket_of(key), key, locate(number, offset, size), expire_ms)
 
     def load(self, number: int, keys: list[bytes], places: Iterable[int]) -> None:
-        """`replay` for puts without expiry: `places` are locations without their number, one for each key."""
+        """Applies puts without expiry from file `number`. `places` are their locations without the file number."""
         locations = map(or_, places, [number << NUMBER_SHIFT] * len(keys))
         buckets = map(self.buckets.__getitem__, map(self.bucket_of, keys))
         deque(map(dict.__setitem__, buckets, keys, locations), maxlen=0)
@@ -208,6 +207,6 @@ class Keydir:
 
 
 def split_keys(blob: bytes | bytearray, lengths: Iterable[int]) -> list[bytes]:
-    """The keys that lie in `blob` one after the other."""
+    """Splits concatenated keys, given their lengths."""
     data = bytes(blob)
     return [data[start:end] for start, end in pairwise(accumulate(lengths, initial=0))]

@@ -1,7 +1,7 @@
-"""What is in use, as the keydir knows it: found without reading the files.
+"""Finds the live records from the keydir, without reading the data files.
 
-The keydir is gone over in slices, between which the caller may do other things and commits may come. So what is found
-may have been overwritten since; but nothing is missed: a record in a finished file never comes into use again.
+The keydir is scanned in slices, between which commits may run. A record that is found may therefore have been
+overwritten since, but no live record is missed, because a dead record in a sealed file never becomes live again.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from respkv.storage.bitcask.keydir import NUMBER_SHIFT
 from respkv.storage.columns import OFFSET_SHIFT
 
 SLICE_KEYS = 4000
-_BUCKET_COST = 4  # an empty bucket takes a while, too; in keys
-_PIECE_SHIFT = OFFSET_SHIFT + 18  # a piece of a file: few enough records to be sorted in one go
+_BUCKET_COST = 4  # the cost of visiting a bucket, even an empty one, in keys
+_PIECE_SHIFT = OFFSET_SHIFT + 18  # divides a file into ranges with few enough records to sort at once
 
 
 class Pieces:
-    """Locations in one file, to be had in the order of their offsets."""
+    """Collects locations in one file and returns them sorted by offset."""
 
     def __init__(self) -> None:
         self._pieces: defaultdict[int, list[int]] = defaultdict(list)
@@ -29,41 +29,41 @@ class Pieces:
         self._pieces[location >> _PIECE_SHIFT].append(location)
 
     def in_order(self) -> Iterator[int]:
-        """Each once; they are gone then."""
+        """Yields the locations in ascending order, consuming them."""
         for piece in sorted(self._pieces):
             yield from sorted(self._pieces.pop(piece))
 
 
 def locations(buckets: list[dict[bytes, int]]) -> Iterator[list[int]]:
-    """The locations of all records in use, a slice at a time."""
-    places: list[int] = []
+    """Yields the locations of all live records, one slice at a time."""
+    entries: list[int] = []
     cost = 0
     for number in range(len(buckets)):
-        places += buckets[number].values()
+        entries += buckets[number].values()
         cost += _BUCKET_COST
-        if len(places) + cost >= SLICE_KEYS:
-            yield from _slices(places)
-            places, cost = [], 0
-    yield from _slices(places)
+        if len(entries) + cost >= SLICE_KEYS:
+            yield from _slices(entries)
+            entries, cost = [], 0
+    yield from _slices(entries)
 
 
-def _slices(places: list[int]) -> Iterator[list[int]]:
-    """The locations that `places`, locations and chains, name."""
-    if places and max(places) >= CHAIN_MIN:
+def _slices(entries: list[int]) -> Iterator[list[int]]:
+    """Expands keydir entries, which are locations or chains, into slices of locations."""
+    if entries and max(entries) >= CHAIN_MIN:
         found: list[int] = []
-        for place in places:
-            found += links(place)
+        for entry in entries:
+            found += links(entry)
             if len(found) >= SLICE_KEYS:
                 yield found
                 found = []
         yield found
         return
-    for start in range(0, max(1, len(places)), SLICE_KEYS):
-        yield places[start : start + SLICE_KEYS]
+    for start in range(0, max(1, len(entries)), SLICE_KEYS):
+        yield entries[start : start + SLICE_KEYS]
 
 
 def find(buckets: list[dict[bytes, int]], files: Iterable[DataFile]) -> Generator[None, None, dict[int, Pieces]]:
-    """The locations that lie in `files`, by the number of the file. Yields after each slice."""
+    """Returns the locations of the live records in `files`, by file number. Yields after each slice."""
     pieces = {file.number: Pieces() for file in files}
     for part in locations(buckets):
         for location in part:

@@ -1,23 +1,25 @@
-"""Background work on the log: what is to be done next, and doing it in slices.
+"""Schedules the background work on the log, and runs it in slices.
 
-Files finish in the order of the log. When a new active file begins, the one before is *sealed* (fdatasync, seal frame,
-cut to its length, fdatasync); from then on it never changes. It gets its hint unless it is merged first: where the same
-keys are written over and over, most of a file is dead by the time it is full, and is never read again. While files fill
-up fast (`Bitcask.is_busy`) the newest of them is left alone until the next one is full: by then there is less to copy.
+Files are finished in log order. When a new active file starts, the previous one is *sealed* (fdatasync, seal frame,
+truncation to its length, fdatasync) and never changes again. It then gets a hint unless it is merged first: when the
+same keys are overwritten repeatedly, most of a file is dead by the time it is full, and is never read again. Under
+heavy write load (`Bitcask.is_busy`) the newest sealed file is skipped until the next one is full, which leaves less to
+copy.
 
-A *tally* goes over the keydir and adds up the bytes that live records take in each file; commits keep no such books. By
-the time it is used a tally can only be too high, for sealed files gain no records.
+A *tally* scans the keydir and sums the live bytes of each file; commits do not track them. An outdated tally can only
+be too high, because sealed files gain no records.
 
-The tally decides what to *merge* (see the module `merge`): runs of adjacent files in which more than the configured
-share is dead, or many small ones. A tombstone is needed as long as an older file may hold a record of its key. A file
-is *clean* when all of its records with a value are alive: it holds nothing that needs hiding. So tombstones go once
-every older file is clean; where they pile up behind files with a few dead records, those are merged first.
+The tally determines what to *merge* (see the module `merge`): runs of adjacent files whose dead fraction exceeds the
+configured ratio, or many small files. A tombstone is needed as long as an older file may hold a record of its key. A
+file is *clean* if all its records with a value are live, so that no tombstone has anything to hide in it. Tombstones
+are therefore dropped once every older file is clean. If they accumulate after files with a few dead records, those
+files are merged first.
 
-To *reclaim* room on a disk that is nearly full even small gains are worth a merge, and the active file counts: it ends
-early if much of it is dead. Merges and hints leave `Bitcask.reserve_bytes` free: those that do not fit are not chosen.
+To *reclaim* space on a nearly full disk, even a small gain justifies a merge, and the active file is ended early if
+much of it is dead. Merges and hints leave `Bitcask.reserve_bytes` free; those that do not fit are not chosen.
 
-A merge or a hint for which the disk has no room is undone, and tried anew many runs later. A file that turned out to
-be damaged is left alone as long as the directory is open: it gets no hint, and is not merged.
+A merge or hint that runs out of space is undone and retried many runs later. A file that is found to be corrupt gets no
+hint and is not merged for as long as the directory stays open.
 """
 
 from __future__ import annotations
@@ -47,29 +49,29 @@ from respkv.storage.errors import Damaged
 log = structlog.get_logger(__name__)
 
 NEVER = float("-inf")
-SLICE_HEADERS = 500  # of records whose size the keydir does not know
+SLICE_HEADERS = 500  # record headers read per slice, for sizes that the keydir lacks
 SMALL_FILES = 4
-"""So many adjacent small files are merged even when nothing in them is dead. Small: an eighth of a segment at most."""
+"""This many adjacent small files (at most an eighth of a segment each) are merged even without dead bytes."""
 NO_ROOM_RUNS = 60
-"""So many runs (of `Bitcask.maintain`) do without merges, or hints, for which there was no room."""
+"""The number of `Bitcask.maintain` runs that skip merges, or hints, after one ran out of space."""
 RECLAIM_DEAD_RATIO = 0.1
-"""In the place of `merge_dead_ratio`, where that finds nothing more to reclaim."""
-_ALL_BUT_OFFSET = -1 << NUMBER_SHIFT | SIZE_MASK  # of a location
+"""The fallback for `merge_dead_ratio` when a reclaim finds nothing to merge with that."""
+_ALL_BUT_OFFSET = -1 << NUMBER_SHIFT | SIZE_MASK  # masks the offset out of a location
 _EMPTY_BYTES = FILE_HEAD_BYTES + FRAME_HEAD_BYTES
 
 
 class Maintenance:
-    """The background work of one `Bitcask`. What has been begun stays here when a caller drops its iterator."""
+    """The background work of one `Bitcask`. Work in progress is kept here, so a caller may drop its iterator."""
 
     def __init__(self, cask: Log) -> None:
         self._cask = cask
         self._closed = False
         self._steps: Steps | None = None
         self._task: Task | None = None
-        self._tallied_at = NEVER  # how many bytes had been written at the last tally
+        self._tallied_at = NEVER  # `written_bytes` at the last tally
         self._choice_due = False
         self._runs = 0
-        self._merges_from = self._hints_from = 0  # the first of the runs that may try it
+        self._merges_from = self._hints_from = 0  # the first run that may try each again
         self._damaged: set[Path] = set()
         self.reclaiming = False
         self.reclaims_wholly = False
@@ -78,14 +80,14 @@ class Maintenance:
         """See `Bitcask.maintain`."""
         self._runs += 1
         while not (self._closed or self._cask.failed):
-            if self._task is not None and not self._task.done:  # the caller before did not run it
+            if self._task is not None and not self._task.done:  # the previous caller did not run it
                 yield self._task
                 continue
-            told = None if self._task is None else self._task.error
+            task_error = None if self._task is None else self._task.error
             if self._steps is None:
                 self._steps = self._work()
             try:
-                self._task = next(self._steps) if told is None else self._steps.throw(told)
+                self._task = next(self._steps) if task_error is None else self._steps.throw(task_error)
             except StopIteration:
                 self._steps = self._task = None
                 return
@@ -93,22 +95,22 @@ class Maintenance:
                 self._steps = self._task = None
                 if isinstance(error, Damaged):
                     self._damaged.add(error.file)
-                    self._tallied_at = NEVER  # so that the next run chooses among the others
-                if error is not told:  # which the caller has seen
+                    self._tallied_at = NEVER  # so that the next run chooses among the other files
+                if error is not task_error:  # the caller has already seen a task's error
                     raise
             if self._task is None:
                 yield None
 
     def close(self) -> None:
-        """Gives up what is under way, and lets go of the log; the next opening removes the unfinished files."""
+        """Abandons the work in progress and releases the log. The next opening removes incomplete files."""
         steps, self._steps, self._task = self._steps, None, None
         if steps is not None:
             steps.close()
         self._closed = True
-        del self._cask  # which refers to this: nothing but the collector would free the two
+        del self._cask  # break the reference cycle, so that no garbage collection is needed
 
     def expect_dead(self) -> None:
-        """Much may be dead now: has the next run count, and merge even if there was no room a moment ago."""
+        """Makes the next run tally and merge, even if the disk was recently full. Call it when much may be dead."""
         self._tallied_at = NEVER
         self._merges_from = self._hints_from = 0
 
@@ -126,7 +128,7 @@ class Maintenance:
                 yield from self._tally()
             elif self._choice_due:
                 run = self._choose(cask.merge_dead_ratio)
-                self._choice_due = False  # should the merge fail, other work goes on, and the next tally tries again
+                self._choice_due = False  # if the merge fails, other work continues and the next tally retries
                 if run:
                     yield from self._merge(run)
             elif unhinted := self._unhinted():
@@ -145,7 +147,7 @@ class Maintenance:
             try:
                 cask.end_file()
             except OSError as error:
-                self._require_no_room(error)
+                self._raise_unless_disk_full(error)
                 return False
             yield from self._seal(cask.files[-2])
             yield from self._tally()
@@ -157,8 +159,10 @@ class Maintenance:
 
     def _should_end(self, active: DataFile) -> bool:
         needed = self._needed(active, not all(file.clean for file in self._cask.files[:-1]))
-        is_much = active.length - needed > self._cask.segment_bytes // 16
-        return is_much and self._is_dirty(active, needed, RECLAIM_DEAD_RATIO) and not self._cask.is_appending
+        has_enough_dead_bytes = active.length - needed > self._cask.segment_bytes // 16
+        return (
+            has_enough_dead_bytes and self._is_dirty(active, needed, RECLAIM_DEAD_RATIO) and not self._cask.is_appending
+        )
 
     def _merge(self, run: list[DataFile]) -> Steps:
         cask = self._cask
@@ -167,20 +171,20 @@ class Maintenance:
             yield from Merge(cask, run, hides).steps()
             self._choice_due = True
         except OSError as error:
-            self._require_no_room(error)
+            self._raise_unless_disk_full(error)
             log.warning("no_room_to_merge", file=str(run[0].path), files=len(run), error=str(error))
             self._merges_from = self._runs + NO_ROOM_RUNS
             self._tallied_at = NEVER
 
-    def _require_no_room(self, error: OSError) -> None:
-        """Raises an `error` that is more than that the disk is full."""
+    def _raise_unless_disk_full(self, error: OSError) -> None:
+        """Re-raises `error` unless it only means that the disk is full."""
         if self._cask.failed or not is_no_room(error):
             raise error
 
     # ------------------------------------------------------------------ finishing a file
 
     def _unhinted(self) -> list[DataFile]:
-        """The files that may get a hint now."""
+        """Returns the files that are ready to get a hint."""
         if self._runs < self._hints_from:
             return []
         return [file for file in self._settled() if not (file.hinted or file.path in self._damaged)]
@@ -208,7 +212,7 @@ class Maintenance:
                 disk.unlink(temporary)
             if not isinstance(error, OSError):
                 raise
-            self._require_no_room(error)
+            self._raise_unless_disk_full(error)
             log.warning("no_room_for_hint", file=str(file.path), error=str(error))
             self._hints_from = self._runs + NO_ROOM_RUNS
             return
@@ -216,7 +220,7 @@ class Maintenance:
         hint.copy_sizes_to(file)
 
     def _seal(self, file: DataFile) -> Steps:
-        """Ends the file. The seal goes behind what is on the disk already: wherever it is found, the file was whole."""
+        """Seals the file. Its data is synced before the seal is written, so a seal proves that the data was durable."""
         cask = self._cask
         last = (file.index, file.term, file.clock_ms)
         length = file.length + FRAME_HEAD_BYTES
@@ -247,12 +251,12 @@ class Maintenance:
     # ------------------------------------------------------------------ tally
 
     def _settled(self) -> list[DataFile]:
-        """The files to be counted, merged and hinted."""
+        """Returns the sealed files that may be tallied, merged and hinted."""
         sealed = [file for file in self._cask.files if file.sealed]
         return sealed[:-1] if self._cask.is_busy and not self.reclaiming else sealed
 
     def _tally_is_due(self) -> bool:
-        """When a file is new, so that it is counted before it gets its hint; but seldom if there is much to count."""
+        """Whether to tally: sooner for a new file, so that this precedes its hint, and less often for a large log."""
         cask, settled = self._cask, self._settled()
         if not settled or self._runs < self._merges_from:
             return False
@@ -265,7 +269,7 @@ class Maintenance:
         self._tallied_at = cask.written_bytes
         live: Counter[int] = Counter()
         for part in locations(cask.buckets):
-            yield from self._add_up(part, live)
+            yield from self._sum_live_bytes(part, live)
         for file in counted:
             file.live_bytes = live[file.number]
             file.tallied = True
@@ -273,13 +277,13 @@ class Maintenance:
         active.live_bytes = live[active.number]
         self._choice_due = True
 
-    def _add_up(self, part: list[int], live: Counter[int]) -> Steps:
-        places = Counter(map(and_, part, repeat(_ALL_BUT_OFFSET)))  # few are different, as few sizes are
+    def _sum_live_bytes(self, part: list[int], live: Counter[int]) -> Steps:
+        places = Counter(map(and_, part, repeat(_ALL_BUT_OFFSET)))  # few distinct values, because record sizes repeat
         for place, count in places.items():
             live[place >> NUMBER_SHIFT] += (place & SIZE_MASK) * count
         if any(place & SIZE_MASK == SIZE_MASK for place in places):
-            long = [location for location in part if location & SIZE_MASK == SIZE_MASK]
-            for headers, location in enumerate(long, 1):
+            large = [location for location in part if location & SIZE_MASK == SIZE_MASK]
+            for headers, location in enumerate(large, 1):
                 file = self._cask.numbered[location >> NUMBER_SHIFT]
                 if file is not None and file.path not in self._damaged:
                     size = record.size_at(file.contents(ahead_bytes=0), offset_of(location))
@@ -288,7 +292,7 @@ class Maintenance:
                     yield None
         yield None
 
-    # ------------------------------------------------------------------ choice
+    # ------------------------------------------------------------------ choosing a merge
 
     def _choose(self, dead_ratio: float) -> list[DataFile]:
         """The next run of files to merge; empty when there is none."""
@@ -317,14 +321,17 @@ class Maintenance:
         return run if self._is_worthwhile(run, hides_before_run, dead_ratio) else self._choose_unclean(dead_ratio)
 
     def _needed(self, file: DataFile, hides: bool) -> int:
-        """How many bytes of records a merge would keep."""
+        """Returns the bytes of the file's records that a merge would keep."""
         return file.live_bytes + (file.tombstone_bytes if hides else 0)
 
     def _can_merge(self, file: DataFile, needed: int) -> bool:
         return file.path not in self._damaged and needed <= self._cask.spare_bytes
 
     def _is_dirty(self, file: DataFile, needed: int, dead_ratio: float) -> bool:
-        """Frame heads count as dead as long as every batch has its own; a merge joins them."""
+        """Whether the file's dead fraction exceeds `dead_ratio`.
+
+        Until its first merge, which combines frames, their headers count as dead.
+        """
         records = file.put_bytes + file.tombstone_bytes
         total = records if file.name.generation else file.length - _EMPTY_BYTES
         return total - needed > dead_ratio * total
@@ -338,7 +345,9 @@ class Maintenance:
         return any(self._is_dirty(file, self._needed(file, hides), dead_ratio) for file in run)
 
     def _choose_unclean(self, dead_ratio: float) -> list[DataFile]:
-        """The oldest file that is not clean, when the tombstones behind such files outweigh merging them."""
+        """Returns the oldest file that is not clean, if the tombstones that such files retain outweigh the cost of
+        merging them.
+        """
         first: DataFile | None = None
         cost = tombstones = 0
         for file in self._cask.files:
@@ -350,7 +359,7 @@ class Maintenance:
                     return [first]
             if not file.clean:
                 needed = file.live_bytes + file.tombstone_bytes
-                if not self._can_merge(file, needed):  # what lies behind it has to stay
+                if not self._can_merge(file, needed):  # so later tombstones must stay
                     break
                 first = first or file
                 cost += needed

@@ -1,15 +1,15 @@
-"""One merge: a run of adjacent sealed files becomes one file that stands for all of their ids, of the next generation.
+"""One merge, which replaces a run of adjacent sealed files with one file of the next generation that covers their ids.
 
-1. What is still needed is copied, in order, to a `.tmp` file: records that the keydir points at; tombstones and clears,
-   unless nothing older can be hiding behind them or (a tombstone) the key is there again. The files are read from end
-   to end for it; but where the keydir is soon gone over, and no tombstone is needed, what is dead is not looked at.
-2. The whole log is synced: what made the other records dead must be on the disk before they go.
-3. The copy is synced, gets its hint and its name, and the directory is synced. From here on it counts.
-4. The keydir is pointed to the copies, where it still points to the originals.
-5. The originals are removed. Where a crash leaves them, their names give them away as leftovers.
+1. The needed records are copied in order to a `.tmp` file: those that the keydir points at, and tombstones and clears
+   that may still hide older records (a tombstone is not needed if its key exists again). The files are scanned in full,
+   unless scanning the keydir is cheaper and no tombstone is needed; then only live records are read.
+2. The whole log is synced, because the records that superseded the dropped ones must be durable first.
+3. The copy is synced, gets its hint and is renamed, and the directory is synced. This commits the merge.
+4. Keydir entries that still point at the originals are pointed at the copies.
+5. The originals are removed. If a crash leaves them, recovery recognizes them as leftovers by their names.
 
-Until 3 nothing but the `.tmp` files has changed, so a merge can be given up at any time: so it is when the disk is full
-or less than `Bitcask.reserve_bytes` would be free. Open descriptors (of snapshots) keep removed files readable.
+Before step 3 only the `.tmp` files have changed, so a merge can be aborted at any time. It is aborted when the disk is
+full or less than `Bitcask.reserve_bytes` would remain. The open descriptors of snapshots keep removed files readable.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ from respkv.storage.errors import Damaged
 log = structlog.get_logger(__name__)
 
 _KEYS_PER_RECORD = 8
-"""So many keys of the keydir are gone over in the time that one record takes to be read, looked up and left out."""
+"""The number of keydir entries that can be scanned in the time that it takes to read and skip one dead record."""
 
 _FREED_BYTES = 8 << 20
 
 _DENSE = 8
-"""Where a smaller part of a stretch is in use each record is read by itself."""
+"""If less than 1/_DENSE of a byte range is live, its records are read individually instead of in one read."""
 
 
 class Merge:
-    """The merge of `run`. `hides` says whether older files may hold records that its tombstones are to hide."""
+    """The merge of the files in `run`. `hides` says whether their tombstones may hide records in older files."""
 
     def __init__(self, cask: Log, run: list[DataFile], hides: bool) -> None:
         self._cask = cask
@@ -64,18 +64,18 @@ class Merge:
         self._fd = -1
         self._length = 0
         self._hint = Hint()
-        self._originals = array("Q")  # for each row of the hint, the location its record was copied from; 0: tombstone
+        self._originals = array("Q")  # the source location of each row of the hint; 0 for a tombstone
 
     def steps(self) -> Steps:
         try:
             yield from self._copy()
             yield from self._sync()
             merged = self._publish()
-        except GeneratorExit:  # the store is closed or gone, its files no longer ours: the next opening removes them
+        except GeneratorExit:  # the engine is closed and no longer owns the files; the next opening removes them
             self._close()
             raise
         except BaseException:
-            self._give_up()
+            self._abort()
             raise
         yield Task(self._sync_directory)
         yield from self._relocate(merged.number)
@@ -91,20 +91,20 @@ class Merge:
                 self._disk.unlink(path)
         self._fd = self._disk.create(self._data_tmp)
         self._write(self._head.encode())
-        yield from self._copy_in_use() if self._spares_reading() else self._copy_by_reading()
+        yield from self._copy_live_records() if self._prefers_keydir_scan() else self._copy_by_file_scan()
         self._write(self._frame_head(0, SEAL_MAGIC))
         last = self._run[-1]
         self._hint.finish(self._length, last.index, last.term, last.clock_ms)
 
-    def _spares_reading(self) -> bool:
-        """Whether what is in use is found faster by way of the keydir, and is all that is needed."""
+    def _prefers_keydir_scan(self) -> bool:
+        """Whether scanning the keydir is faster than scanning the files, and no tombstones need to be copied."""
         if self._hides and any(file.tombstone_bytes for file in self._run):
             return False
         dead = sum(file.rows * (1 - file.live_bytes / max(1, file.put_bytes)) for file in self._run)
         return sum(map(len, self._cask.buckets)) <= _KEYS_PER_RECORD * dead
 
-    def _copy_in_use(self) -> Steps:
-        used = [file for file in self._run if file.live_bytes]  # a tally is never too low: there is nothing in others
+    def _copy_live_records(self) -> Steps:
+        used = [file for file in self._run if file.live_bytes]  # a tally is never too low, so the others are dead
         if used:
             found = yield from find(self._cask.buckets, used)
             for file in used:
@@ -119,7 +119,7 @@ class Merge:
                 size = record.size_at(contents, offset)
             if size >= LARGE_BYTES:
                 yield from verify_large(file, contents, offset, offset + size)
-                yield self._copying(file, contents, row_at(contents, offset, offset, size))
+                yield self._large_copy_task(file, contents, row_at(contents, offset, offset, size))
                 continue
             if near and (len(near) >= SLICE_RECORDS or offset + size - near[0][0] > SLICE_BYTES):
                 self._copy_near(file, contents, near)
@@ -131,7 +131,7 @@ class Merge:
             yield None
 
     def _copy_near(self, file: DataFile, contents: Contents, places: list[tuple[int, int]]) -> None:
-        """Copies the records at these (offset, size), in order and not far apart. Raises `Damaged`."""
+        """Verifies and copies nearby records, given as (offset, size) in order. Raises `Damaged`."""
         start, end = places[0][0], sum(places[-1])
         if sum(size for _, size in places) * _DENSE >= end - start:
             span = contents[start:end]
@@ -140,14 +140,14 @@ class Merge:
             records = [contents[offset : offset + size] for offset, size in places]
         for (offset, _), data in zip(places, records, strict=True):
             if crc32(data) != record.CRC_RESIDUE:
-                raise Damaged(file.path, offset, "a record is not intact")
+                raise Damaged(file.path, offset, "a record is corrupt")
         rows = [row_at(data, 0, offset, size) for (offset, size), data in zip(places, records, strict=True)]
         self._copy_rows(file, rows, records)
 
-    def _copy_by_reading(self) -> Steps:
+    def _copy_by_file_scan(self) -> Steps:
         for file in self._run:
             if not file.live_bytes and not (self._hides and file.tombstone_bytes):
-                continue  # a tally is never too low: there is nothing in it
+                continue  # a tally is never too low, so nothing in the file is needed
             contents = file.contents()
             for step in slices(file):
                 if isinstance(step, Task):
@@ -155,13 +155,13 @@ class Merge:
                 else:
                     rows = [row for records in step for row in self._needed(file, records)]
                     if rows and rows[0][4] >= LARGE_BYTES:
-                        yield self._copying(file, contents, rows[0])
+                        yield self._large_copy_task(file, contents, rows[0])
                     elif rows:
                         self._copy_rows(file, rows, [contents[row[3] : row[3] + row[4]] for row in rows])
                     yield None
 
     def _needed(self, file: DataFile, records: Records) -> list[Row]:
-        """Those that must not go."""
+        """Returns the rows of the records that the merge must keep."""
         keys, base = records.keys, file.number << NUMBER_SHIFT
         buckets = map(self._cask.buckets.__getitem__, map(self._cask.bucket_of, keys))
         places = list(map(dict.get, buckets, keys))
@@ -185,21 +185,21 @@ class Merge:
         at = self._length + FRAME_HEAD_BYTES
         self._write(self._frame_head(len(body)) + body)
         for row in rows:
-            self._note(file, row, at)
+            self._record_copy(file, row, at)
             at += row[4]
 
-    def _copying(self, file: DataFile, contents: Contents, row: Row) -> Task:
+    def _large_copy_task(self, file: DataFile, contents: Contents, row: Row) -> Task:
         return Task(partial(self._copy_large, file, contents, row), optional=True)
 
     def _copy_large(self, file: DataFile, contents: Contents, row: Row) -> None:
         offset, size = row[3:]
         self._write(self._frame_head(size))
-        self._note(file, row, self._length)
+        self._record_copy(file, row, self._length)
         for at in range(offset, offset + size, AHEAD_BYTES):
             self._cask.require_room(AHEAD_BYTES)
             self._write(contents[at : min(at + AHEAD_BYTES, offset + size)])
 
-    def _note(self, file: DataFile, row: Row, at: int) -> None:
+    def _record_copy(self, file: DataFile, row: Row, at: int) -> None:
         record_type, expire_ms, key, offset, size = row
         self._hint.add(record_type, expire_ms, key, at, size)
         if record_type == record.CLEAR and not key:
@@ -209,7 +209,7 @@ class Merge:
             self._originals.append(locate(file.number, offset, size) if has_value else 0)
 
     def _frame_head(self, body_bytes: int, *magic: bytes) -> bytes:
-        """All frames bear the last index: the file is there as a whole or not at all."""
+        """Encodes a frame header. Every frame has the run's last index, because the file appears atomically."""
         last = self._run[-1]
         numbers = (body_bytes, last.index, last.term, last.clock_ms, last.index)
         return encode_head(self._head.seed, self._length, *numbers, *magic)
@@ -227,7 +227,7 @@ class Merge:
         yield from self._hint.write(self._hint_tmp, self._head.seed, self._disk)
 
     def _publish(self) -> DataFile:
-        """Gives the copy its name and its place in the log."""
+        """Renames the copy to its final name and replaces the originals with it in the log."""
         cask = self._cask
         merged = DataFile(self._path, self._name, self._head, cask.take_number(), self._fd, self._length, self._disk)
         self._disk.rename(self._data_tmp, self._path)
@@ -239,7 +239,7 @@ class Merge:
         merged.live_bytes = merged.put_bytes
         cask.numbered[merged.number] = merged
         cask.replace_files(self._run, merged)
-        with suppress(OSError):  # then the hint is made anew
+        with suppress(OSError):  # on failure the hint is rebuilt later
             self._disk.rename(self._hint_tmp, merged.hint_path)
             merged.hinted = True
         return merged
@@ -267,10 +267,10 @@ class Merge:
             self._cask.let_go(file)
 
     def _remove(self, file: DataFile) -> Steps:
-        """Removes a file, and frees its blocks part by part: to free them all at once holds up everybody's syncs."""
+        """Removes a file and frees its blocks gradually, because freeing them all at once stalls other syncs."""
         try:
             fd = self._disk.open(file.path)
-        except OSError as error:  # a leftover: gone at the next opening
+        except OSError as error:  # the next opening removes the leftover
             log.warning("merged_file_not_removed", file=str(file.path), error=str(error))
             return
         try:
@@ -289,11 +289,11 @@ class Merge:
                 self._disk.unlink(path)
             except FileNotFoundError:
                 continue
-            except OSError as error:  # a leftover: gone at the next opening
+            except OSError as error:  # the next opening removes the leftover
                 log.warning("merged_file_not_removed", file=str(path), error=str(error))
 
-    def _give_up(self) -> None:
-        """Undoes what has been done, as far as the disk allows."""
+    def _abort(self) -> None:
+        """Removes the temporary files, ignoring disk errors."""
         with suppress(OSError):
             self._close()
             for path in (self._data_tmp, self._hint_tmp):

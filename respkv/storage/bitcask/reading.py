@@ -1,7 +1,7 @@
-"""Reading an open log by key: values as a whole, and long ones piece by piece with the caller's other work in between.
+"""Reads values from an open log by key, either whole or, for large values, in chunks.
 
-Every record is verified before anything of it becomes an answer; only what lies in the tail
-(`respkv.storage.bitcask.tail`) was never away from memory.
+Every record is verified before any of it is returned. The only exception is the tail cache
+(`respkv.storage.bitcask.tail`), whose bytes never left memory.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _CRC_RESIDUE = record.CRC_RESIDUE
 
 
 class Reader:
-    """What the keydir and the files answer. `Bitcask` adds writing."""
+    """The read path over a keydir and its data files. `Bitcask` adds writing."""
 
     def __init__(self, path: Path, keydir: Keydir, disk: Disk, cache_bytes: int) -> None:
         self.path = path
@@ -47,22 +47,22 @@ class Reader:
         self.bucket_of = keydir.bucket_of
         self.group_of = keydir.group_of
         self.numbered: list[DataFile | None] = []
-        """By the file number of a location; None once no location has it any more."""
+        """The data files by their number in a location; None once no location refers to that file."""
         self.cache = ReadCache(cache_bytes - cache_bytes // 3)
-        """Strings that need not be read."""
-        self._at_hand, self._keep = self.cache.at_hand, self.cache.add
+        """Recently read strings."""
+        self._cached, self._add_to_cache = self.cache.at_hand, self.cache.add
         self._tail = Tail(cache_bytes // 3)
-        self._measured: dict[int, tuple[int, int]] = {}  # type and length of the value at a location, once verified
+        self._measured: dict[int, tuple[int, int]] = {}  # location -> verified type and value length
         self.closed = False
         self.on_damage: Callable[[Damaged], None] = lambda _: None
-        """Told of each damaged record that a reader met, before it is raised."""
+        """Called with each corruption that a read detects, before the error is raised."""
 
     def get_plain(self, bucket: int, key: bytes) -> bytes | Literal[False] | None:
-        """The value of a string that does not expire: the short way for the common case.
+        """The fast path of GET: returns the value of a small string without expiry.
 
-        None when `key` is absent; False when it is something else, or large (then ask `get`). Raises `Damaged`.
+        Returns None if `key` is absent, and False for any other value, which the caller must `get`. Raises `Damaged`.
         """
-        value = self._at_hand(key)
+        value = self._cached(key)
         if value is not None:
             return value if isinstance(value, bytes) else False
         location = self.buckets[bucket].get(key)
@@ -74,14 +74,16 @@ class Reader:
         return found if isinstance(found, bytes) else False
 
     def is_short(self, key: bytes) -> bool:
-        """Whether what is stored under `key` is a single record of less than 4 KiB."""
+        """Whether `key` is stored as a single record of less than 4 KiB."""
         return self.buckets[self.bucket_of(key)].get(key, SIZE_MASK) & SIZE_MASK < SIZE_MASK
 
     def find(self, key: bytes) -> bytes | Record | Measure | None:
-        """What is stored under `key`, expired or not: the value of a string that does not expire, the `Measure` of a
-        long value, the record of any other (and of a string whose key is very long); None when it is absent. Raises
-        `Damaged`."""
-        value = self._at_hand(key)
+        """Looks up `key`, expired or not, without returning a large value. Raises `Damaged`.
+
+        Returns None if it is absent, `bytes` for a string without expiry, a `Measure` for a large value, and a `Record`
+        for any other value, including a small string with a very long key.
+        """
+        value = self._cached(key)
         if value is not None:
             return value if isinstance(value, bytes) else Record(STRING, *value)
         bucket = self.bucket_of(key)
@@ -95,53 +97,55 @@ class Reader:
         return self._find_short(location, key)
 
     def _find_short(self, location: int, key: bytes) -> bytes | Record:
-        """As `find`, for a key whose value is in the one record at `location`, which is shorter than `SIZE_MASK`."""
+        """Implements `find` for a value in the single record at `location`, which is shorter than `SIZE_MASK`."""
         data = self._read_short(location, key)
         value, expire_ms = data[HEADER_BYTES + len(key) : -TRAILER_BYTES], self.expires.get(key, 0)
         if data[0] == STRING:
-            self._keep(key, (expire_ms, value) if expire_ms else value)
+            self._add_to_cache(key, (expire_ms, value) if expire_ms else value)
         return Record(data[0], expire_ms, value) if expire_ms or data[0] != STRING else value
 
     def type_of(self, key: bytes) -> int:
-        """The type of what is stored under `key`, expired or not; 0 when it is absent. Raises `Damaged`."""
-        place = self.buckets[self.bucket_of(key)].get(key)
-        if place is None:
+        """Returns the record type of `key`, expired or not; 0 if it is absent. Raises `Damaged`."""
+        entry = self.buckets[self.bucket_of(key)].get(key)
+        if entry is None:
             return 0
-        return STRING if self._at_hand(key) is not None else self._measure_at(links(place)[-1], key)[0]
+        return STRING if self._cached(key) is not None else self._measure_at(links(entry)[-1], key)[0]
 
     def get(self, key: bytes, bucket: int | None = None) -> Record | None:
-        """What is stored under `key`, expired or not; None when it is absent. Raises `Damaged`."""
-        place = self.buckets[self.bucket_of(key) if bucket is None else bucket].get(key)
-        if place is None:
+        """Returns the record of `key`, expired or not; None if it is absent. Raises `Damaged`."""
+        entry = self.buckets[self.bucket_of(key) if bucket is None else bucket].get(key)
+        if entry is None:
             return None
-        if place < CHAIN_MIN:
-            return self._record_at(place, key)
-        base, *deltas = [self._record_at(link, key) for link in reversed(links(place))]
-        if base.type != STRING:  # what the deltas say is the caller's business: `versions`
+        if entry < CHAIN_MIN:
+            return self._record_at(entry, key)
+        base, *deltas = [self._record_at(link, key) for link in reversed(links(entry))]
+        if base.type != STRING:  # the caller applies the deltas of other types; see `versions`
             return base._replace(expire_ms=expiry_of(deltas[-1].expire_ms))
-        length, pieces = self._combine(place, len(base.value), deltas)
+        length, pieces = self._combine(entry, len(base.value), deltas)
         value = b"".join(changed([base.value], length, pieces))
         return Record(base.type, expiry_of(deltas[-1].expire_ms), value)
 
     def base(self, key: bytes, bucket: int) -> Record | None:
-        """What is stored under `key` without its deltas; None when it is absent. Raises `Damaged`."""
-        place = self.buckets[bucket].get(key)
-        return None if place is None else self._record_at(links(place)[-1], key)
+        """Returns the base record of `key`, without its deltas; None if it is absent. Raises `Damaged`."""
+        entry = self.buckets[bucket].get(key)
+        return None if entry is None else self._record_at(links(entry)[-1], key)
 
     def versions(self, key: bytes, bucket: int) -> list[Record]:
-        """The base of what is stored under `key`, and the deltas since, in order; none when it is absent or a string.
-        Raises `Damaged`."""
-        place = self.buckets[bucket].get(key)
-        if place is None:
+        """Returns the base record of `key` and its deltas, oldest first; empty if it is absent or a string.
+
+        Raises `Damaged`.
+        """
+        entry = self.buckets[bucket].get(key)
+        if entry is None:
             return []
-        *deltas, base = links(place)
+        *deltas, base = links(entry)
         if base & SIZE_MASK == SIZE_MASK and self._measure_at(base, key)[0] == STRING:
             return []
         found = self._record_at(base, key)
         return [] if found.type == STRING else [found, *[self._record_at(link, key) for link in reversed(deltas)]]
 
     def _read_short(self, location: int, key: bytes) -> bytes:
-        """The record of `key` at `location`, which is shorter than `SIZE_MASK`, as it was written."""
+        """Returns the encoded record of `key` at `location`, which is shorter than `SIZE_MASK`."""
         size, tail = location & SIZE_MASK, self._tail
         if tail.least <= location < tail.end:
             at = location >> OFFSET_SHIFT & tail.mask
@@ -158,7 +162,7 @@ class Reader:
         return data
 
     def _record_at(self, location: int, key: bytes) -> Record:
-        """One record, which must be whole and that of `key`."""
+        """Reads the record at `location`. Raises `Damaged` if it is corrupt or belongs to another key."""
         if location & SIZE_MASK < SIZE_MASK:
             found = record.contents(self._read_short(location, key), key)
         else:
@@ -168,7 +172,7 @@ class Reader:
         return found
 
     def _read_large(self, location: int, key: bytes) -> Record | None:
-        """As `record.contents`, of a record whose size the location does not tell; None also if it is not intact."""
+        """Reads a record whose size is not in its location. Returns None if it is corrupt or has another key."""
         file = self._file_of(location)
         try:
             found = record.read(file.contents(ahead_bytes=0), offset_of(location), file.size)
@@ -176,36 +180,39 @@ class Reader:
             raise self._damage(location, error) from error
         return found[1] if found is not None and found[0] == key else None
 
-    def _combine(self, place: int, base_bytes: int, deltas: list[Record]) -> tuple[int, list[Piece]]:
-        """`combine` for the deltas of the chain `place`."""
+    def _combine(self, entry: int, base_bytes: int, deltas: list[Record]) -> tuple[int, list[Piece]]:
+        """Combines the deltas of the chain `entry`, and reports an inconsistent one as corruption."""
         try:
             return combine(base_bytes, [delta.value for delta in deltas])
         except BadDelta as bad:
-            raise self._damage(links(place)[-2 - bad.position], bad) from bad
+            raise self._damage(links(entry)[-2 - bad.position], bad) from bad
 
     def deltas_of(self, key: bytes) -> list[bytes]:
-        """The values of the deltas that `key` has, in order."""
-        place = self.buckets[self.bucket_of(key)].get(key, 0)
-        return [self._record_at(link, key).value for link in reversed(links(place)[:-1])]
+        """Returns the values of the deltas of `key`, oldest first."""
+        entry = self.buckets[self.bucket_of(key)].get(key, 0)
+        return [self._record_at(link, key).value for link in reversed(links(entry)[:-1])]
 
     def sizes_of_deltas(self, key: bytes) -> list[int]:
-        """How long these values are, the last one first."""
-        place = self.buckets[self.bucket_of(key)].get(key, 0)
-        return [self._measure_at(link, key)[1] for link in links(place)[:-1]]
+        """Returns the lengths of the values of the deltas of `key`, newest first."""
+        entry = self.buckets[self.bucket_of(key)].get(key, 0)
+        return [self._measure_at(link, key)[1] for link in links(entry)[:-1]]
 
     def measure(self, key: bytes, bucket: int) -> Measure | None:
-        """What there is to know of a value without reading it, if it is at least `LONG_BYTES` long; None if not."""
-        place = self.buckets[bucket].get(key, 0)
-        if place & SIZE_MASK < min(SIZE_MASK, LONG_BYTES + OVERHEAD_BYTES + len(key)):
+        """Returns the metadata of `key` if its value has at least `LONG_BYTES`, otherwise None."""
+        entry = self.buckets[bucket].get(key, 0)
+        if entry & SIZE_MASK < min(SIZE_MASK, LONG_BYTES + OVERHEAD_BYTES + len(key)):
             return None
-        *deltas, base = links(place)
+        *deltas, base = links(entry)
         record_type, value_bytes = self._measure_at(base, key)
         if record_type == STRING:
-            value_bytes = self._length_by(deltas, key) or value_bytes
+            value_bytes = self._length_after(deltas, key) or value_bytes
         return Measure(record_type, self.expires.get(key, 0), value_bytes) if value_bytes >= LONG_BYTES else None
 
     def _measure_at(self, location: int, key: bytes) -> tuple[int, int]:
-        """Type and length of the value in one record. Those of a long one are kept: only all of it verifies them."""
+        """Returns the type and value length of one record.
+
+        The result is cached for a large record, because verifying it means reading all of it.
+        """
         found = self._measured.get(location)
         if found is None:
             one = self._record_at(location, key)
@@ -217,57 +224,60 @@ class Reader:
         return found
 
     def stored_bytes(self, key: bytes) -> int:
-        """What the records in use of `key` take in the files; 0 if it is absent."""
-        place, total = self.buckets[self.bucket_of(key)].get(key), 0
-        for location in () if place is None else links(place):
+        """Returns the disk space used by the live records of `key`; 0 if it is absent."""
+        entry, total = self.buckets[self.bucket_of(key)].get(key), 0
+        for location in () if entry is None else links(entry):
             size = location & SIZE_MASK
             if size == SIZE_MASK:
                 size = record.size_at(self._file_of(location).contents(ahead_bytes=0), offset_of(location))
             total += size
         return total
 
-    def _length_by(self, deltas: list[int], key: bytes) -> int:
-        """How long the value is with these deltas, the newest first; 0 if they do not say."""
+    def _length_after(self, deltas: list[int], key: bytes) -> int:
+        """Returns the string's length after `deltas`, which are newest first; 0 if all of them are empty."""
         values = (self._record_at(delta, key).value for delta in deltas)
         return next((length_of(value) for value in values if value), 0)
 
     def fingerprint(self, key: bytes) -> bytes:
-        """What is stored under `key` in a few bytes, the same in every log that has it; empty when it is absent."""
-        place = self.buckets[self.bucket_of(key)].get(key)
-        if place is None:
+        """Returns a short checksum of `key` and its contents, equal on all replicas; empty if it is absent."""
+        entry = self.buckets[self.bucket_of(key)].get(key)
+        if entry is None:
             return b""
-        if place >= CHAIN_MIN:  # another log may have the same string as a whole, or in other parts
+        if entry >= CHAIN_MIN:  # another replica may store the same value whole, or with other deltas
             found = self.get(key)
             if found is not None and found.type != STRING:
                 values = [each.value for each in self.versions(key, self.bucket_of(key))]
                 found = found._replace(value=b"".join(values))
             return record.fingerprint_of(key, found)
         try:
-            return record.fingerprint_at(self._file_of(place).contents(ahead_bytes=0), offset_of(place))
+            return record.fingerprint_at(self._file_of(entry).contents(ahead_bytes=0), offset_of(entry))
         except Damaged as error:
-            raise self._damage(place, error) from error
+            raise self._damage(entry, error) from error
 
     def read_long(self, key: bytes, bucket: int, value_bytes_min: int) -> LongRead | None:
-        """What is stored under `key` if its value is at least so long, to be read piece by piece; None if not, and for
-        what is no string and has changed in part."""
-        place = self.buckets[bucket].get(key, 0)
-        if place & SIZE_MASK < SIZE_MASK:
+        """Starts a streaming read of `key`.
+
+        Returns None if the value is smaller than `value_bytes_min`, if it is a single record of less than 4 KiB, or if
+        it has deltas and is not a string.
+        """
+        entry = self.buckets[bucket].get(key, 0)
+        if entry & SIZE_MASK < SIZE_MASK:
             return None
-        *links_of_deltas, base = links(place)
+        *delta_locations, base = links(entry)
         file, offset = self._file_of(base), offset_of(base)
         damaged = partial(self._damage_of, file, offset)
         try:
             record_type, expire_ms, _, value_bytes = record.header_at(file.contents(ahead_bytes=0), offset)
         except Damaged as error:
             raise damaged(error) from error
-        if links_of_deltas and record_type != STRING:
+        if delta_locations and record_type != STRING:
             return None
-        if (self._length_by(links_of_deltas, key) or value_bytes) < value_bytes_min:
+        if (self._length_after(delta_locations, key) or value_bytes) < value_bytes_min:
             return None
-        deltas = [self._record_at(link, key) for link in reversed(links_of_deltas)]
+        deltas = [self._record_at(link, key) for link in reversed(delta_locations)]
         if deltas:
             expire_ms = expiry_of(deltas[-1].expire_ms)
-        changes = self._combine(place, value_bytes, deltas)
+        changes = self._combine(entry, value_bytes, deltas)
         return LongRead(file.path, offset, key, record_type, expire_ms, value_bytes, changes, damaged, self._read)
 
     def _file_of(self, location: int) -> DataFile:
@@ -280,8 +290,8 @@ class Reader:
         return self._damage_of(self._file_of(location), offset_of(location), error)
 
     def _damage_of(self, file: DataFile, offset: int, error: OSError | Damaged | BadDelta | None = None) -> Damaged:
-        """What is met in a file that has been closed by now, or merged, is the reader's alone."""
-        reason = "a record that is in use " + ("is not intact" if error is None else f"cannot be read: {error}")
+        """Builds the error for a corrupt record, and calls `on_damage` unless the file is already closed or merged."""
+        reason = "a live record " + ("is corrupt" if error is None else f"cannot be read: {error}")
         damaged = Damaged(file.path, offset, reason)
         if not (self.closed or file.retired):
             self.on_damage(damaged)
@@ -295,21 +305,21 @@ class Reader:
         return key in self.buckets[self.bucket_of(key)]
 
     def __iter__(self) -> Iterator[bytes]:
-        """Every key, bucket by bucket. Writing meanwhile is allowed: a key is seen if it stays in place throughout."""
+        """Yields the keys. Writes are allowed meanwhile; a key that is stored throughout is always yielded."""
         return iter(self._keydir)
 
     def keys_in(self, bucket: int) -> list[bytes]:
-        """The keys in a bucket, as they are now."""
+        """Returns a copy of the keys in one bucket."""
         return list(self.buckets[bucket])
 
 
 class LongRead:
-    """The value of one key as it was when this was made; overwriting, deleting and merging do not change it.
+    """A streaming read of one value. Later writes, deletions and merges do not affect it.
 
-    Iterate over it once, to the end or until the iterator is closed: it has the file open.
+    It holds the file open: iterate over it once, to the end, or close it.
 
     Attributes:
-        type, expire_ms, value_bytes: of the whole value.
+        type, expire_ms, value_bytes: the metadata of the complete value.
     """
 
     def __init__(
@@ -335,11 +345,11 @@ class LongRead:
         self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
 
     def __iter__(self) -> Iterator[bytes]:
-        """Yields the value in pieces; raises `Damaged` in place of the last one if the record is not intact."""
+        """Yields the value in chunks. If the record is corrupt, raises `Damaged` instead of yielding the last one."""
         return changed(self._base(), self.value_bytes, self._pieces)
 
     def _base(self) -> Iterator[bytes]:
-        """The value without its deltas."""
+        """Yields the base value in chunks, without its deltas."""
         try:
             at = self._offset + HEADER_BYTES + len(self._key)
             head = self._read(self._fd, at - self._offset, self._offset)

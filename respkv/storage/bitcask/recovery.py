@@ -1,18 +1,18 @@
-"""Opening a directory: reads the log back into the keydir, cuts a torn end, refuses damage.
+"""Recovery: rebuilds the keydir from the log, truncates a torn tail, and refuses corrupt data.
 
-The files are gone through in order, from their hints where there are good ones and frame by frame elsewhere. At the
-first place that is not a whole frame (or where a file does not join the one before), after index `i`:
+The files are replayed in order, from their hints where those are valid and frame by frame otherwise. The first
+incomplete frame, or the first file that does not continue its predecessor, after index `i` is one of two things:
 
-- *Damage*, when something shows that this place was once on the disk: a frame further on says that an index above `i`
-  was synced; or the file is sealed (its seal ends it exactly, or it has a hint, or it is a merge); or a later one is,
-  for files are sealed in order. Nothing is changed and `Damaged` is raised with file and offset.
-- *A torn end* otherwise: these frames were never acknowledged as synced, and the machine went down while they were on
-  their way. They are cut together with everything behind them, and the cut is logged.
+- *Corruption*, if there is evidence that this data was once durable: a later frame records that an index above `i` was
+  synced; or the file is sealed (it ends exactly with its seal, has a hint, or is a merge result); or a later file is
+  sealed, since files are sealed in order. Nothing is modified, and `Damaged` is raised with the file and offset.
+- *A torn tail* otherwise: these frames were never reported as synced, and the machine crashed while they were being
+  written. They are truncated together with everything after them, and the truncation is logged.
 
-An unsealed file is longer than its content and zero behind it; a tail of zeros is therefore the normal end.
+An unsealed file is zero-filled after its content, so trailing zeros are its normal end.
 
-What no frame proves to be synced is written again and synced before the directory counts as open: had an earlier
-fdatasync failed, these bytes might be in the page cache alone, and marked there as written.
+Data that no frame proves to be synced is rewritten and synced before the directory counts as open. After a failed
+fdatasync, such bytes may exist only in the page cache, marked as clean.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ _COPY_BYTES = 8 << 20
 
 
 class Recovery:
-    """One opening of one directory. `run` fills the keydir and leaves the files in `files`, in order."""
+    """One recovery of one directory. `run` fills the keydir and leaves the open data files in `files`, in order."""
 
     def __init__(self, path: Path, keydir: Keydir, segment_bytes: int, disk: Disk) -> None:
         self.files: list[DataFile] = []
@@ -62,12 +62,12 @@ class Recovery:
         self._index = 0
         self._term = 0
         self._clock_ms = 0
-        self.synced_index = 0  # the highest that any frame seen so far knew to be synced
-        self._looking = False
-        self._headless: list[Name] = []  # files behind the end of the log, whose heads never arrived
+        self.synced_index = 0  # the highest index that the replayed frames prove to be synced
+        self._is_dry_run = False
+        self._headless: list[Name] = []  # trailing files, starting at the first with an invalid header
 
     def run(self) -> None:
-        """Raises `Damaged` or `NewerFormat`; on any error every descriptor is closed again."""
+        """Recovers the directory. Raises `Damaged` or `NewerFormat`; on any error all descriptors are closed."""
         refuse_newer(self._path)
         try:
             listing = list_directory(self._path)
@@ -75,18 +75,20 @@ class Recovery:
                 self._disk.unlink(leftover)
             self._open_files(listing.names)
             self._replay(listing.hints)
-            self._settle()
+            self._make_durable()
         except BaseException:
             for file in self.files:
                 file.close()
             raise
 
     @contextmanager
-    def look(self) -> Iterator[int]:
-        """The last index that `run` would find. The files are open meanwhile, to be read; `disk` must be one that
-        changes nothing. Raises `Damaged` as `run`."""
+    def dry_run(self) -> Iterator[int]:
+        """Yields the last index that `run` would reach, with the files open for reading. Raises like `run`.
+
+        The `disk` must ignore modifications.
+        """
         refuse_newer(self._path)
-        self._looking = True
+        self._is_dry_run = True
         try:
             listing = list_directory(self._path)
             self._open_files(listing.names)
@@ -110,9 +112,9 @@ class Recovery:
                     self._disk.close(fd)
                     return
                 if (head.first_id, head.last_id, head.generation) != name:
-                    raise Damaged(path, 0, "its head belongs to another file")
+                    raise Damaged(path, 0, "the header belongs to another file")
                 if self.salt is not None and head.salt != self.salt:
-                    raise Damaged(path, 0, "its head belongs to another directory")
+                    raise Damaged(path, 0, "the header belongs to another directory")
                 self.salt = head.salt
                 self.files.append(DataFile(path, name, head, position, fd, size, self._disk))
             except BaseException:
@@ -121,19 +123,19 @@ class Recovery:
                 raise
 
     def _check_missing_head(self, path: Path, fd: int, contents: Contents, names: list[Name]) -> None:
-        """A new file whose head did not reach the disk is a torn end; any other file without a head is damage."""
-        # The very first head was synced when it was made: only a file without anything else may lack it.
+        """Raises `Damaged` unless the file with an invalid header can be a new one whose header was never synced."""
+        # The first file's header is synced at creation, so it can be missing only if that file is otherwise empty.
         first = self.salt is None and (
             len(names) > 1
             or not _is_zero(fd, contents, FILE_HEAD_BYTES)
             or (len(contents) >= FILE_HEAD_BYTES and any(contents[0:FILE_HEAD_BYTES]))
         )
         if first or any(name.generation for name in names):
-            raise Damaged(path, 0, "its head is not intact")
+            raise Damaged(path, 0, "the file header is corrupt")
 
     def _replay(self, hints: set[Name]) -> None:
         for position, file in enumerate(self.files):
-            if file.head.base_index != self._index:  # a torn end was dealt with at the file before
+            if file.head.base_index != self._index:  # a torn tail would have been handled at the previous file
                 raise Damaged(file.path, 32, f"it starts after index {file.head.base_index}, not after {self._index}")
             if file.name not in hints or not self._load_hint(file):
                 self._scan(file)
@@ -141,25 +143,26 @@ class Recovery:
             if file.sealed:
                 self.synced_index = max(self.synced_index, file.index)
                 if self._headless and file is self.files[-1]:
-                    self._judge(position)
+                    self._handle_break(position)
                 continue
             joined = position + 1 < len(self.files) and self.files[position + 1].head.base_index == file.index
-            behind = self.files[position + 1 :]
-            if not joined and (behind or self._headless or not _is_zero(file.fd, file.contents(), file.length)):
-                self._judge(position)
+            later = self.files[position + 1 :]
+            if not joined and (later or self._headless or not _is_zero(file.fd, file.contents(), file.length)):
+                self._handle_break(position)
                 return
-            if not _is_zero(file.fd, file.contents(), file.length):  # only the seal can be torn: the next file joins
-                self._cut(file)
+            # The next file continues this one, so only the seal is torn.
+            if not _is_zero(file.fd, file.contents(), file.length):
+                self._truncate_tail(file)
 
     def _load_hint(self, file: DataFile) -> bool:
-        """Fills the keydir from the file's hint; False when it has to be scanned instead."""
+        """Fills the keydir from the file's hint. Returns False if the file must be scanned instead."""
         loaded = hint.read(file.hint_path, file)
         if loaded is None:
             log.warning("hint_not_usable", file=str(file.hint_path))
             return False
         if loaded.data_bytes > file.size:
             raise Damaged(file.path, file.size, f"it was sealed with {loaded.data_bytes} bytes")
-        if loaded.data_bytes < file.size:  # sealed, but the file's new size did not reach the disk
+        if loaded.data_bytes < file.size:  # sealed, but the truncation was not durable
             file.truncate(loaded.data_bytes)
         file.index, file.term, file.clock_ms = loaded.index, loaded.term, loaded.clock_ms
         loaded.copy_sizes_to(file)
@@ -169,7 +172,7 @@ class Recovery:
         return True
 
     def _scan(self, file: DataFile) -> None:
-        """Fills the keydir from the file's frames; stops at the seal or where there is no whole frame."""
+        """Fills the keydir from the file's frames, up to the seal or the first incomplete frame."""
         offset = FILE_HEAD_BYTES
         file.term, file.clock_ms = self._term, self._clock_ms
         contents = file.contents()
@@ -192,27 +195,27 @@ class Recovery:
             offset = frame.body_end
         file.length = offset
         if file.name.generation and not file.sealed:
-            raise Damaged(file.path, self._bad_offset(file), "a merged file must be whole")
+            raise Damaged(file.path, self._bad_offset(file), "a merged file is incomplete")
 
-    def _judge(self, position: int) -> None:
-        """The log stops being whole at the end of the file at `position`: raises `Damaged`, or cuts there."""
+    def _handle_break(self, position: int) -> None:
+        """Handles a log that breaks off in the file at `position`: raises `Damaged`, or truncates the log there."""
         file = self.files[position]
-        reason = self._proof(position)
+        reason = self._durability_evidence(position)
         if reason:
             raise Damaged(file.path, self._bad_offset(file), reason)
-        behind = [other.name for other in self.files[position + 1 :]] + self._headless
+        later = [other.name for other in self.files[position + 1 :]] + self._headless
         for other in self.files[position + 1 :]:
             other.close()
         del self.files[position + 1 :]
-        for name in reversed(behind):  # newest first: what remains is always a beginning of the log
+        for name in reversed(later):  # newest first, so that a crash leaves a prefix of the log
             self._disk.unlink(self._path / f"{name}{DATA_SUFFIX}")
-        if behind:
+        if later:
             self._disk.sync_dir(self._path)
         if not file.sealed:
-            self._cut(file)
+            self._truncate_tail(file)
 
-    def _proof(self, position: int) -> str:
-        """Why what follows the file's good frames must once have been on the disk; empty when nothing says so."""
+    def _durability_evidence(self, position: int) -> str:
+        """Returns the evidence that data after the file's valid frames was once durable, or "" if there is none."""
         file = self.files[position]
         for other in self.files[position + 1 :]:
             if other.name.generation or _ends_in_seal(other) or hint.read(other.hint_path, other) is not None:
@@ -222,12 +225,12 @@ class Recovery:
                 return f"a later file, {name}{DATA_SUFFIX}, is sealed"
         if not file.sealed and _ends_in_seal(file):
             return "the file is sealed"
-        for frame in self._headers_behind(position):
+        for frame in self._headers_after(position):
             if frame.synced_index > self._index:
                 return f"good up to index {self._index}, but index {frame.synced_index} had been synced"
         return ""
 
-    def _headers_behind(self, position: int) -> Iterator[Frame]:
+    def _headers_after(self, position: int) -> Iterator[Frame]:
         file = self.files[position]
         for start, end in platform.data_ranges(file.fd, file.length, file.size):
             yield from find_headers(file.contents(), file.seed, max(start - FRAME_HEAD_BYTES, file.length), end)
@@ -258,7 +261,9 @@ class Recovery:
         return FileHead(self.salt or 0, name.first_id, name.last_id, 0, name.generation).seed
 
     def _bad_offset(self, file: DataFile) -> int:
-        """The first bad record of the first bad frame, or that frame itself when its header is what is bad."""
+        """Returns the offset of the first corrupt record in the first bad frame, or of that frame
+        if its header is bad.
+        """
         contents = file.contents()
         frame = decode_head(contents, file.seed, file.length, file.size)
         if frame is None:
@@ -269,14 +274,14 @@ class Recovery:
             return bad.offset
         return file.length
 
-    def _cut(self, file: DataFile) -> None:
-        if self._looking:
+    def _truncate_tail(self, file: DataFile) -> None:
+        if self._is_dry_run:
             return
         log.warning("torn_tail_cut", file=str(file.path), offset=file.length, index=file.index)
         file.truncate(file.length)
 
-    def _settle(self) -> None:
-        """Makes unsealed files ready to be written, and all of the log durable."""
+    def _make_durable(self) -> None:
+        """Prepares unsealed files for writing, and makes the whole log durable."""
         if not self.files:
             for name in self._headless:
                 self._disk.unlink(self._path / f"{name}{DATA_SUFFIX}")
@@ -284,26 +289,29 @@ class Recovery:
             file.named = True
             if file.sealed:
                 if not file.hinted:
-                    self._seal_again(file)
+                    self._rewrite_seal(file)
                 file.synced_length = file.length
                 continue
             room = file.length + FRAME_HEAD_BYTES + 1
             wanted = max(room, self._segment_bytes if file is self.files[-1] else file.size)
             if file.size < wanted:
                 file.truncate(wanted)
-            self._write_again(file)
+            self._rewrite_unsynced(file)
             self._disk.sync(file.fd)
             file.synced_length = file.length
         self._disk.sync_dir(self._path)
 
-    def _seal_again(self, file: DataFile) -> None:
-        """After an fdatasync that failed the seal may be in the page cache alone, and the hint would hide its loss."""
+    def _rewrite_seal(self, file: DataFile) -> None:
+        """Rewrites and syncs the seal.
+
+        After a failed fdatasync it may exist only in the page cache, and a hint would hide its loss.
+        """
         at = file.length - FRAME_HEAD_BYTES
         self._disk.write(file.fd, file.contents(ahead_bytes=0)[at : file.length], at)
         self._disk.sync(file.fd)
 
-    def _write_again(self, file: DataFile) -> None:
-        """Writes again what no frame proves to be synced; if there is no such frame, from the head of the file on."""
+    def _rewrite_unsynced(self, file: DataFile) -> None:
+        """Rewrites the data that no frame proves to be synced, including the file header if no frame is proven."""
         start, contents = 0, file.contents()
         for frame in frames(contents, file.seed, FILE_HEAD_BYTES, file.length):
             if frame.index > self.synced_index:

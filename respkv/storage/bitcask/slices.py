@@ -1,4 +1,4 @@
-"""How background work is cut into pieces that do not hold up the caller."""
+"""Splits background work into slices that are short enough not to block the caller."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ SLICE_BYTES = 256 << 10
 
 
 class Task:
-    """Work that blocks, to be called once, in any thread. Remembers how it went, for the step that waits for it.
+    """A blocking job, to be called once, in any thread. It records its outcome for the step that waits for it.
 
-    What is `optional` is left to that step alone when the disk has no room for it.
+    If an `optional` task finds the disk full, it records the error without raising it.
     """
 
     __slots__ = ("_optional", "_work", "done", "error")
@@ -45,9 +45,9 @@ Steps = Generator[Task | None, None, None]
 
 
 def slices(file: DataFile) -> Iterator[Task | list[Records]]:
-    """All records that a file has by now, in order and verified, in lists of a slice's worth; a large one is alone.
+    """Yields the file's current records in order, verified, one slice at a time. A large record forms its own slice.
 
-    Tasks that come between verify large records; they are to be run before going on. Raises `Damaged`.
+    It also yields tasks that verify large records, which must be run before resuming. Raises `Damaged`.
     """
     parts: list[Records] = []
     count = size = 0
@@ -70,17 +70,17 @@ def slices(file: DataFile) -> Iterator[Task | list[Records]]:
                 count += len(records.keys)
                 size += records.size
         except record.BadRecord as bad:
-            raise Damaged(file.path, bad.offset, "a record is not intact") from None
+            raise Damaged(file.path, bad.offset, "a record is corrupt") from None
     if end != length:
-        raise Damaged(file.path, end, "a frame is not intact")
+        raise Damaged(file.path, end, "a frame is corrupt")
     if parts:
         yield parts
 
 
 def verify_large(file: DataFile, contents: Contents, start: int, end: int) -> Iterator[Task]:
-    """The task that verifies the large record there; to be run before going on. Raises `Damaged`."""
+    """Yields a task that verifies the large record at `start`; run it before resuming. Raises `Damaged`."""
     results: list[bool] = []
     task = Task(lambda: results.append(record.intact(contents, start, end - start)))
     yield task
     if results != [True]:
-        raise Damaged(file.path, start, "a record is not intact")
+        raise Damaged(file.path, start, "a record is corrupt")

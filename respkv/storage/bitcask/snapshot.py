@@ -1,16 +1,16 @@
-"""Snapshots: the state at one index as a set of files, and putting such a set in the place of a directory's content.
+"""Takes a snapshot, the state at one index as a set of files, and installs one in place of a directory's data.
 
-A snapshot is the data files of the log as they are (the active one up to a fixed length), with the hints of those that
-have one. It holds descriptors of its own, so merges and writes that follow do not change what it reads.
+A snapshot consists of the log's data files (the active one up to a fixed length) and their existing hints. It holds its
+own descriptors, so later merges and writes do not change what it reads.
 
-Installing goes by names, each step by one rename, so that a crash leaves the old content or the new, never a mixture:
+Installation proceeds by renames, so a crash leaves either the old data or the new, never a mixture:
 
-1. `incoming` is synced, then becomes `path/installed`. From here on the new content counts.
-2. the files of the old content are removed;
-3. `path/installed` becomes `path/moving`: the old content is known to be gone;
-4. the files in it move up, and the empty directory is removed.
+1. `incoming` is synced and renamed to `path/installed`. This commits the installation.
+2. The old files are removed.
+3. `path/installed` is renamed to `path/moving`, which records that the old files are gone.
+4. Its files are moved into `path`, and the empty directory is removed.
 
-The next opening takes the remaining steps if a crash came between.
+After a crash, the next opening completes the remaining steps.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _MOVING = "moving"
 
 
 def take(cask: Log) -> Snapshot:
-    """See `Bitcask.snapshot`. Raises `OSError` when descriptors run out."""
+    """Implements `Bitcask.snapshot`. Raises `OSError` if file descriptors run out."""
     snapshot = Snapshot(cask.applied, cask.applied_term, cask.clock_ms, [])
     try:
         for file in cask.files:
@@ -44,17 +44,17 @@ def take(cask: Log) -> Snapshot:
 
 
 def install(path: Path, incoming: Path, disk: Disk) -> None:
-    """Replaces the content of the directory `path` by the files in the directory `incoming`, which goes away.
+    """Replaces the data in the directory `path` with the snapshot files in `incoming`, which is consumed.
 
-    Both are on one file system; `path` is made when missing and must not be open (`Locked`). `incoming` holds the files
-    of a snapshot under their names; anything else in it is refused with `ValueError`, a file missing from the log with
-    `Damaged`. Their content is verified when the directory is opened. Blocks for syncing. Durable when it returns;
-    after a crash or an `OSError` the next opening finds the old content or the new one.
+    Both must be on the same file system. `path` is created if it is missing, and must not be open (`Locked`). Any other
+    file in `incoming` raises `ValueError`, and a missing data file raises `Damaged`; the contents are verified when the
+    directory is opened. The call blocks until the result is durable. After a crash or an `OSError`, the next opening
+    finds either the old data or the new.
     """
     names = sorted(entry.name for entry in incoming.iterdir())
-    strange = [name for name in names if Name.parse(name) is None]
-    if strange or not list_directory(incoming).names:
-        raise ValueError(f"{incoming} does not hold a snapshot but {strange or 'nothing'}")
+    unexpected = [name for name in names if Name.parse(name) is None]
+    if unexpected or not list_directory(incoming).names:
+        raise ValueError(f"{incoming} does not hold a snapshot but {unexpected or 'nothing'}")
     path.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
     lock_fd = lock(path)
     try:
@@ -74,7 +74,7 @@ def install(path: Path, incoming: Path, disk: Disk) -> None:
 
 
 def finish_install(path: Path, disk: Disk) -> None:
-    """Takes the steps of an installation that remain, if one was begun. The caller holds the lock."""
+    """Completes an interrupted installation, if there is one. The caller must hold the directory's lock."""
     installed, moving = path / _INSTALLED, path / _MOVING
     if installed.exists():
         for entry in sorted(path.iterdir()):

@@ -1,4 +1,4 @@
-"""Sync points: making what has been applied durable, in another thread if wanted."""
+"""Sync points, which make applied data durable, optionally from another thread."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ class SyncPoint:
             file.pins += 1
 
     def run(self) -> None:
-        """Blocks until the files are on the disk. May run in any thread, while the `Bitcask` is used in its own.
+        """Blocks until the files are durable. It may run in any thread while the `Bitcask` stays in use.
 
-        Raises `OSError`: the kernel may have dropped what it could not write, so the `Bitcask` counts as failed.
+        Raises `OSError` and marks the `Bitcask` as failed, because the kernel may have dropped the unwritten pages.
         """
         try:
             for file, _length in self._files:
@@ -35,7 +35,7 @@ class SyncPoint:
             raise
 
     def finish(self) -> None:
-        """Takes note, in the `Bitcask`'s own thread, that `run` has returned."""
+        """Records that `run` has returned. Call it in the thread that uses the `Bitcask`."""
         if self._finished:
             return
         self._finished = True

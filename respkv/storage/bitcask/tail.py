@@ -1,6 +1,6 @@
-"""The tail of a log: the newest bytes of its active file, in memory as they were written.
+"""The tail cache: an in-memory copy of the newest bytes of the active file.
 
-What is read soon after it was written need not be asked of the system, nor verified.
+A read soon after a write then needs neither a system call nor a checksum.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ _BYTES_MIN: Final = mmap.PAGESIZE
 
 
 class Tail:
-    """As many bytes as the largest power of two within `limit_bytes`; none if that is less than a page.
+    """A ring buffer whose size is the largest power of two within `limit_bytes`, or 0 if that is less than a page.
 
-    The byte at `offset` of the file is at `offset & mask` of `ring`. A record may go over the ring's end: a slice of
-    it is shorter then than the record, which has to be read from the file.
+    The byte at `offset` of the file is at `offset & mask` of `ring`. If a record wraps around, slicing the ring returns
+    fewer bytes than the record has, and the caller must read it from the file.
 
     Attributes:
-        least, end: of the locations (see `respkv.storage.bitcask.keydir`) those from `least` up to `end` are here.
+        least, end: the cache holds the locations (see `respkv.storage.bitcask.keydir`) from `least` up to `end`.
     """
 
     __slots__ = ("end", "least", "mask", "ring")
@@ -30,11 +30,11 @@ class Tail:
         size = 1 << limit_bytes.bit_length() - 1 if limit_bytes >= _BYTES_MIN else 0
         self.mask = size - 1
         private = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
-        self.ring = mmap.mmap(-1, size, flags=private) if size else b""  # takes memory as it is used
+        self.ring = mmap.mmap(-1, size, flags=private) if size else b""  # pages are allocated on first use
         self.least = self.end = 0
 
     def append(self, number: int, offset: int, data: bytes) -> None:
-        """The records `data` lie at `offset` of file `number`, behind all others."""
+        """Caches the records `data`, which were just appended at `offset` of file `number`."""
         ring, size = self.ring, self.mask + 1
         if len(data) > size or isinstance(ring, bytes):
             self.skip(number, offset + len(data))
@@ -54,6 +54,6 @@ class Tail:
             self.least = least
 
     def skip(self, number: int, offset: int) -> None:
-        """What lies before `offset` of file `number` is not here."""
+        """Invalidates everything before `offset` of file `number`."""
         start = number << NUMBER_SHIFT
         self.least, self.end = start | offset << OFFSET_SHIFT, start + (1 << NUMBER_SHIFT)

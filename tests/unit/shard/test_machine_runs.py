@@ -144,7 +144,7 @@ def test_corruption_identifies_its_command_and_leaves_no_effects(leader: Leader)
     leader.put(b"bad", value)
     leader.restart()  # drops all in-memory state
     damage(leader.engine, value)
-    with pytest.raises(CommandHitCorruption, match="not intact") as spoiled:
+    with pytest.raises(CommandHitCorruption, match="is corrupt") as spoiled:
         leader.run(ops("INCR n"), puts(b"plain", b"1"), ops("GET n", "APPEND bad x", "INCR n"))
     assert spoiled.value.position == 2
     assert leader("GET n", "GET plain", "SET bad again", "GET bad") == [b"1", None, OK, b"again"]

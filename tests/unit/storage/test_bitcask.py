@@ -1,4 +1,4 @@
-"""Bitcask as a dictionary: what is put can be read, at every state of its files."""
+"""Bitcask as a dictionary: every value can be read back, whatever the state of its files."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from respkv.storage.bitcask.keydir import locate, locate_all
 
 
 class QuickDisk(Disk):
-    """Does not wait for the disk."""
+    """A disk that skips syncs."""
 
     def sync(self, fd: int) -> None: ...
 
@@ -30,8 +30,8 @@ class QuickDisk(Disk):
 
 
 @pytest.fixture(params=["by reading", "by the keydir"])
-def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """How merges find what is in use, where they may choose."""
+def merge_strategy(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Runs the test with each strategy by which a merge finds live records."""
     monkeypatch.setattr(merge, "_KEYS_PER_RECORD", 1 << 60 if request.param == "by the keydir" else -1)
 
 
@@ -39,7 +39,7 @@ def contents(cask: Bitcask) -> dict[bytes, Record | None]:
     return {key: cask.get(key) for key in cask}
 
 
-def test_what_is_put_is_read_back_and_what_is_deleted_is_gone(tmp_path: Path) -> None:
+def test_put_get_and_delete(tmp_path: Path) -> None:
     with Bitcask(tmp_path) as cask:
         assert (len(cask), cask.get(b"k"), cask.applied) == (0, None, 0)
         cask.put(b"k", b"v")
@@ -56,7 +56,7 @@ def test_what_is_put_is_read_back_and_what_is_deleted_is_gone(tmp_path: Path) ->
         assert cask.expires == {}
 
 
-def test_get_plain_answers_plain_strings_alone(tmp_path: Path) -> None:
+def test_get_plain_returns_only_small_strings_without_expiry(tmp_path: Path) -> None:
     with Bitcask(tmp_path, buckets=4) as cask:
         batch = cask.batch()
         batch.put(b"plain", b"value")
@@ -83,7 +83,7 @@ def test_append_puts_is_a_commit_of_plain_puts(tmp_path: Path, value_bytes: int)
         expected = {b"a": b"4", b"bb": b"2" * value_bytes, b"ccc": b"3"}
         assert contents(cask) == {key: Record(1, 0, value) for key, value in expected.items()}
         assert (cask.applied, cask.applied_term, cask.clock_ms, cask.expires) == (5, 2, 3, {})
-        with pytest.raises(ValueError, match="belong together"):
+        with pytest.raises(ValueError, match="inconsistent lengths"):
             cask.append_puts(6, 2, 3, [1], keys, sizes, records)
         before = contents(cask)
     with Bitcask(tmp_path) as cask:
@@ -98,24 +98,24 @@ def test_an_expiry_before_the_epoch_is_refused(tmp_path: Path) -> None:
         assert cask.applied == 0
 
 
-def test_a_closed_store_says_so_and_does_not_take_it_for_damage(tmp_path: Path) -> None:
-    told: list[Damaged] = []
+def test_a_closed_store_raises_failed_and_reports_no_corruption(tmp_path: Path) -> None:
+    reported: list[Damaged] = []
     cask = Bitcask(tmp_path, cache_bytes=0)
-    cask.on_damage = told.append
+    cask.on_damage = reported.append
     cask.put(b"k", b"v")
     cask.close()
     bucket = cask.bucket_of(b"k")
     for use in (lambda: cask.get(b"k"), lambda: cask.get_plain(bucket, b"k"), lambda: cask.put(b"k", b"")):
         with pytest.raises(Failed, match="is closed"):
             use()
-    assert told == []
+    assert reported == []
 
 
 @pytest.mark.parametrize("damaged", [b"first", b"last", b"RKVDATA1", b"RKVB"])
-def test_all_that_was_written_is_verified_also_what_nobody_would_read(tmp_path: Path, damaged: bytes) -> None:
-    told: list[Damaged] = []
+def test_verify_also_checks_dead_records_and_headers(tmp_path: Path, damaged: bytes) -> None:
+    reported: list[Damaged] = []
     with Bitcask(tmp_path) as cask:
-        cask.on_damage = told.append
+        cask.on_damage = reported.append
         cask.put(b"k", b"first")
         cask.put(b"k", b"last")
         assert list(filter(None, cask.verify())) == []
@@ -123,13 +123,13 @@ def test_all_that_was_written_is_verified_also_what_nobody_would_read(tmp_path: 
         os.pwrite(file.fd, b"x", file.path.read_bytes().index(damaged))
         with pytest.raises(Damaged):
             list(cask.verify())
-    assert len(told) == 1
+    assert len(reported) == 1
 
 
 @pytest.mark.parametrize(
     "sizes", [[], [30], [30] * 5, [30, 31, 30], [4094] * 3, [4095] * 3, [5000] * 3, [30, 4095, 5000, 31]], ids=str
 )
-def test_locations_of_records_in_a_row(sizes: list[int]) -> None:
+def test_locations_of_adjacent_records(sizes: list[int]) -> None:
     expected, offset = [], 60
     for size in sizes:
         expected.append(locate(7, offset, size))
@@ -163,7 +163,7 @@ def test_a_batch_reads_its_own_changes_and_the_store_changes_at_commit(tmp_path:
         assert cask.expires == {b"new": 8}
 
 
-def test_a_clear_drops_all_before_it_and_nothing_after(tmp_path: Path) -> None:
+def test_a_clear_deletes_only_earlier_keys(tmp_path: Path) -> None:
     with Bitcask(tmp_path) as cask:
         cask.put(b"a", b"1", expire_ms=4)
         batch = cask.batch()
@@ -180,7 +180,7 @@ def test_a_clear_drops_all_before_it_and_nothing_after(tmp_path: Path) -> None:
         assert cask.expires == {b"c": 6}
 
 
-def test_a_clear_frees_what_was_cleared_and_its_files(tmp_path: Path) -> None:
+def test_a_clear_frees_disk_space(tmp_path: Path) -> None:
     with Bitcask(tmp_path, segment_bytes=4096) as cask:
         for number in range(300):
             cask.put(b"%d" % number, b"x" * 50)
@@ -210,7 +210,7 @@ def test_an_index_that_is_not_above_the_last_is_refused(tmp_path: Path, index: i
         cask.commit(cask.batch(), 4, 1, 1)
 
 
-@pytest.mark.usefixtures("way")
+@pytest.mark.usefixtures("merge_strategy")
 def test_records_larger_than_a_segment_are_stored_merged_and_kept(tmp_path: Path) -> None:
     value = os.urandom(3 << 20)
     with Bitcask(tmp_path, segment_bytes=4096) as cask:
@@ -229,8 +229,8 @@ def test_records_larger_than_a_segment_are_stored_merged_and_kept(tmp_path: Path
         assert contents(cask) == before
 
 
-@pytest.mark.usefixtures("way")
-def test_merging_keeps_the_content_and_gives_back_the_space(tmp_path: Path) -> None:
+@pytest.mark.usefixtures("merge_strategy")
+def test_merging_keeps_the_content_and_frees_space(tmp_path: Path) -> None:
     with Bitcask(tmp_path, segment_bytes=4096) as cask:
         for number in range(2000):
             cask.put(b"key:%d" % (number % 40), b"%d" % number, expire_ms=number if number % 3 == 0 else 0)
@@ -246,10 +246,10 @@ def test_merging_keeps_the_content_and_gives_back_the_space(tmp_path: Path) -> N
         assert (contents(cask), cask.expires, cask.applied) == (before, expires, index)
 
 
-def test_tombstones_go_once_nothing_older_can_need_them(tmp_path: Path) -> None:
+def test_tombstones_are_dropped_when_no_older_file_needs_them(tmp_path: Path) -> None:
     with Bitcask(tmp_path, segment_bytes=4096) as cask:
         for number in range(60):
-            cask.put(b"cold:%d" % number, b"x" * 80)  # files that stay alive, in front
+            cask.put(b"cold:%d" % number, b"x" * 80)  # older files that stay live
         for number in range(2000):
             cask.put(b"job", b"%d" % number)
             cask.delete(b"job")
@@ -258,12 +258,12 @@ def test_tombstones_go_once_nothing_older_can_need_them(tmp_path: Path) -> None:
         assert len(cask) == 60
 
 
-def test_iteration_goes_on_through_writes_and_merges(tmp_path: Path) -> None:
+def test_iteration_continues_across_writes_and_merges(tmp_path: Path) -> None:
     with Bitcask(tmp_path, buckets=16, segment_bytes=4096) as cask:
         keys = {b"key:%d" % number for number in range(300)}
-        for turn in range(3):
+        for round_number in range(3):
             for key in keys:
-                cask.put(key, b"%d" % turn)
+                cask.put(key, b"%d" % round_number)
         work = cask.maintain()
         seen = []
         for key in cask:
@@ -278,7 +278,7 @@ def test_iteration_goes_on_through_writes_and_merges(tmp_path: Path) -> None:
         assert sorted(key for bucket in range(16) for key in cask.keys_in(bucket)) == sorted(cask)
 
 
-def test_maintenance_that_was_dropped_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_dropped_maintenance_resumes_where_it_stopped(tmp_path: Path) -> None:
     with Bitcask(tmp_path, segment_bytes=4096) as cask:
         for number in range(1000):
             cask.put(b"%d" % (number % 100), b"%d" % number)
@@ -293,7 +293,7 @@ def test_maintenance_that_was_dropped_goes_on_where_it_was(tmp_path: Path) -> No
         assert all(file.hinted for file in cask.files[:-1])
 
 
-@pytest.mark.usefixtures("way")
+@pytest.mark.usefixtures("merge_strategy")
 @pytest.mark.parametrize("clears", [False, True])
 def test_writes_between_any_two_slices_of_maintenance_are_kept(tmp_path: Path, clears: bool) -> None:
     steps = 0
@@ -310,7 +310,7 @@ def test_writes_between_any_two_slices_of_maintenance_are_kept(tmp_path: Path, c
                     task()
             finished = task == "finished"
             cask.put(b"new", b"1" * 900)
-            cask.put(b"3", b"x" * 900)  # begins a new file
+            cask.put(b"3", b"x" * 900)  # starts a new file
             cask.delete(b"4")
             batch = cask.batch()
             if clears:
@@ -325,7 +325,7 @@ def test_writes_between_any_two_slices_of_maintenance_are_kept(tmp_path: Path, c
     assert steps > 25
 
 
-def test_a_directory_is_open_once_at_a_time(tmp_path: Path) -> None:
+def test_a_directory_cannot_be_opened_twice(tmp_path: Path) -> None:
     cask = Bitcask(tmp_path)
     with pytest.raises(Locked):
         Bitcask(tmp_path)
@@ -356,7 +356,7 @@ def _incoming(path: Path, cask: Bitcask) -> Path:
     return path
 
 
-def test_a_snapshot_stays_what_it_was_and_replaces_another_directory(tmp_path: Path) -> None:
+def test_a_snapshot_is_immutable_and_can_be_installed_elsewhere(tmp_path: Path) -> None:
     with Bitcask(tmp_path / "from", segment_bytes=4096) as cask:
         for number in range(500):
             cask.put(b"%d" % (number % 50), b"%d" % number, expire_ms=number % 2)
@@ -383,7 +383,7 @@ def test_a_snapshot_stays_what_it_was_and_replaces_another_directory(tmp_path: P
         cask.put(b"more", b"2")
 
 
-def test_install_refuses_what_is_no_snapshot(tmp_path: Path) -> None:
+def test_install_rejects_an_invalid_snapshot(tmp_path: Path) -> None:
     (tmp_path / "incoming").mkdir()
     with pytest.raises(ValueError, match="does not hold"):
         Bitcask.install(tmp_path / "to", tmp_path / "incoming")
@@ -396,7 +396,7 @@ def test_install_refuses_what_is_no_snapshot(tmp_path: Path) -> None:
 
 
 class FullDisk(Disk):
-    """Has no space once `full` is set; may take the first bytes of what it is given."""
+    """Writes half of the data and raises ENOSPC while `full` is set. Syncs fail while `sync_fails` is set."""
 
     def __init__(self) -> None:
         self.full = False
@@ -435,7 +435,7 @@ def test_a_failed_write_changes_nothing_and_stops_writing_until_reopened(tmp_pat
         cask.put(b"a", b"4")
 
 
-def test_a_full_disk_ends_a_merge_but_neither_reads_nor_writes(tmp_path: Path) -> None:
+def test_a_full_disk_aborts_a_merge_but_not_reads_or_later_writes(tmp_path: Path) -> None:
     disk = FullDisk()
     with Bitcask(tmp_path, disk=disk, segment_bytes=4096) as cask:
         for number in range(500):
@@ -494,8 +494,8 @@ def test_no_descriptor_is_left_open(tmp_path: Path) -> None:
     assert len(list(Path("/proc/self/fd").iterdir())) == before
 
 
-def test_a_file_is_sealed_only_behind_what_is_on_the_disk(tmp_path: Path) -> None:
-    """A seal proves at recovery that everything before it was once on the disk, and pages reach it in any order."""
+def test_a_file_is_synced_before_its_seal_is_written(tmp_path: Path) -> None:
+    """Recovery takes a seal as proof that all earlier data was durable, and pages reach the disk in any order."""
     dirty: set[int] = set()
     seals = 0
 
@@ -524,20 +524,20 @@ def test_a_file_is_sealed_only_behind_what_is_on_the_disk(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("pattern", [b"%d", b"%08d"], ids=["of several sizes", "of one size"])
-def test_a_location_takes_the_32_bytes_of_two_digits_and_no_spare_one(tmp_path: Path, pattern: bytes) -> None:
-    """A sum of two ints would have room for a third: 36 bytes, and the allocator makes 48 of them."""
+def test_a_location_takes_32_bytes_of_memory(tmp_path: Path, pattern: bytes) -> None:
+    """A location computed by addition would get a spare digit: 36 bytes, which the allocator rounds up to 48."""
     count = 5000
     keys = [pattern % number for number in range(count)]
     tracemalloc.start()
     try:
         with Bitcask(tmp_path) as cask:
-            cask.put(b"before", bytes(1 << 18))  # behind it an offset needs both digits
+            cask.put(b"before", bytes(1 << 18))  # later offsets need both int digits
             sizes, records = encode_puts(keys, [b"v"] * count)
             cask.append_puts(2, 1, 1, [cask.bucket_of(key) for key in keys], keys, sizes, records)
-            written = _sizes_of_what_is_kept("keydir.py")
+            written = _allocation_sizes("keydir.py")
         with Bitcask(tmp_path) as cask:
             assert cask.get(keys[-1]) is not None
-            loaded = _sizes_of_what_is_kept("keydir.py")
+            loaded = _allocation_sizes("keydir.py")
     finally:
         tracemalloc.stop()
     for kept in (written, loaded):
@@ -545,13 +545,13 @@ def test_a_location_takes_the_32_bytes_of_two_digits_and_no_spare_one(tmp_path: 
         assert kept[36] < 10
 
 
-def _sizes_of_what_is_kept(file: str) -> Counter[int]:
+def _allocation_sizes(file: str) -> Counter[int]:
     snapshot = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, f"*{file}")])
     return Counter(trace.size for trace in snapshot.traces)
 
 
 @pytest.mark.parametrize("steps", [0, 1, 20, 1000])
-def test_a_closed_log_gives_its_memory_back_without_the_collector(tmp_path: Path, steps: int) -> None:
+def test_a_closed_log_is_freed_without_the_garbage_collector(tmp_path: Path, steps: int) -> None:
     cask = Bitcask(tmp_path, segment_bytes=4096, cache_bytes=1 << 20, disk=QuickDisk())
     for number in range(1000):
         cask.put(b"%d" % (number % 100), b"%d" % number)

@@ -1,4 +1,4 @@
-"""The read cache of a Bitcask: it never answers what the store would not."""
+"""The read cache of a Bitcask always agrees with the stored data."""
 
 from pathlib import Path
 
@@ -28,7 +28,7 @@ def _puts(cask: Bitcask, pairs: list[tuple[bytes, bytes]]) -> None:
     ),
     st.sampled_from([1, 450, 20_000, 100_000]),
 )
-def test_a_cached_read_is_what_an_uncached_store_answers(
+def test_cached_and_uncached_reads_agree(
     tmp_path_factory, steps: list[tuple[str, bytes, bytes]], cache_bytes: int
 ) -> None:
     directory: Path = tmp_path_factory.mktemp("cache")
@@ -59,7 +59,7 @@ def test_a_cached_read_is_what_an_uncached_store_answers(
                 assert [cached.find(k) for k in KEYS] == [plain.find(k) for k in KEYS]
 
 
-def test_the_second_read_does_not_look_at_the_file(tmp_path: Path) -> None:
+def test_a_repeated_read_does_not_access_the_file(tmp_path: Path) -> None:
     with Bitcask(tmp_path, buckets=1, cache_bytes=1500) as cask:
         cask.put(b"key", b"value")
         assert cask.get_plain(0, b"key") == b"value"
@@ -67,7 +67,7 @@ def test_the_second_read_does_not_look_at_the_file(tmp_path: Path) -> None:
         assert cask.get_plain(0, b"key") == b"value"
 
 
-def test_nor_does_that_of_a_string_that_expires(tmp_path: Path) -> None:
+def test_a_string_with_an_expiry_is_cached_too(tmp_path: Path) -> None:
     with Bitcask(tmp_path, buckets=1, cache_bytes=1500) as cask:
         cask.put(b"key", b"value", expire_ms=5)
         for value, expire_ms in ((b"value", 5), (b"other", 6)):
@@ -79,7 +79,7 @@ def test_nor_does_that_of_a_string_that_expires(tmp_path: Path) -> None:
             cask.put(b"key", b"other", expire_ms=6)
 
 
-def test_a_full_cache_starts_over(tmp_path: Path) -> None:
+def test_a_full_cache_is_emptied(tmp_path: Path) -> None:
     with Bitcask(tmp_path, buckets=1, cache_bytes=1500) as cask:
         for number in range(100):
             cask.put(b"%d" % number, b"x" * 100)

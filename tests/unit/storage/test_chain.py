@@ -1,4 +1,4 @@
-"""Chains: values that were changed in part, through merges, restarts, cuts and damage."""
+"""Values with deltas survive merges, restarts and truncation, and their corruption is detected."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from respkv.storage.delta import EXPIRY_MAX
 from tests.unit.storage.test_recovery import QuickDisk, abandon, contents
 
 KEY = b"key"
-LONG = bytes(range(256)) * 40  # deltas are worth it
+LONG = bytes(range(256)) * 40  # large enough for deltas
 GROUPS = [range(2), range(2, 4)]
 OPEN = {"buckets": 4, "groups": GROUPS, "disk": QuickDisk(), "segment_bytes": 1 << 17}
 
 
 @pytest.fixture(params=["by reading", "by the keydir"])
-def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """How merges find what is in use, where they may choose."""
+def merge_strategy(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Runs the test with each strategy by which a merge finds live records."""
     monkeypatch.setattr(merge, "_KEYS_PER_RECORD", 1 << 60 if request.param == "by the keydir" else -1)
 
 
@@ -53,17 +53,17 @@ def change(cask: Bitcask, key: bytes, *pieces: delta_format.Piece, expire_ms: in
     cask.commit(changes, cask.applied + 1, 1, 1)
 
 
-def place_of(cask: Bitcask, key: bytes = KEY) -> int:
+def entry_of(cask: Bitcask, key: bytes = KEY) -> int:
     return cask.buckets[cask.bucket_of(key)].get(key, 0)
 
 
-def begin_a_file(cask: Bitcask) -> None:
-    """The next commit goes to another file."""
+def roll_over(cask: Bitcask) -> None:
+    """Starts a new active file."""
     cask._roll_over(0)
 
 
 def tally(cask: Bitcask) -> None:
-    """Seals the finished files and counts what is in use in them."""
+    """Seals the finished files and counts their live bytes."""
     for file in cask.files[:-1]:
         if not file.sealed:
             for task in cask._maintenance._seal(file):
@@ -72,7 +72,7 @@ def tally(cask: Bitcask) -> None:
         assert task is None
 
 
-def merge_alone(cask: Bitcask, *positions: int) -> None:
+def merge_only(cask: Bitcask, *positions: int) -> None:
     """Merges these files and no others."""
     tally(cask)
     for task in cask._maintenance._merge([cask.files[position] for position in positions]):
@@ -83,22 +83,22 @@ def merge_alone(cask: Bitcask, *positions: int) -> None:
 # ---------------------------------------------------------------------- bytes
 
 
-def written_by(cask: Bitcask, key: bytes = KEY) -> list[bytes]:
-    """The records that `key` has in use, the base first."""
+def live_records(cask: Bitcask, key: bytes = KEY) -> list[bytes]:
+    """Returns the encoded live records of `key`, the base first."""
     found = []
-    for link in reversed(links(place_of(cask, key))):
+    for link in reversed(links(entry_of(cask, key))):
         file = cask._file_of(link)
         size = record.size_at(file.contents(), offset_of(link))
         found.append(file.contents()[offset_of(link) : offset_of(link) + size])
     return found
 
 
-def test_a_delta_is_length_and_pieces_and_its_expiry_and_flags_are_a_complement(cask: Bitcask) -> None:
+def test_the_encoding_of_a_delta(cask: Bitcask) -> None:
     cask.put(KEY, LONG, expire_ms=5)
     change(cask, KEY, (7, b"one"), (len(LONG) + 2, b"three"), expire_ms=9)
     change(cask, KEY, expire_ms=0)
     pieces = pack("<III", len(LONG) + 7, 7, 3) + b"one" + pack("<II", len(LONG) + 2, 5) + b"three"
-    assert written_by(cask) == [
+    assert live_records(cask) == [
         record.encode(1, 5, KEY, LONG), record.encode(1, ~9, KEY, pieces), record.encode(1, ~(1 << 62), KEY, b"")
     ]  # fmt: skip
     assert cask.get(KEY) == Record(1, 0, LONG[:7] + b"one" + LONG[10:] + b"\0\0three")
@@ -110,7 +110,7 @@ def test_the_deltas_of_a_long_chain_are_joined(cask: Bitcask, monkeypatch: pytes
     for number in range(4):
         change(cask, KEY, (number * 2, b"%02d" % number), expire_ms=77)
     pieces = pack("<III", len(LONG), 0, 8) + b"00010203"
-    assert written_by(cask) == [record.encode(1, 0, KEY, LONG), record.encode(1, ~(77 | 1 << 61), KEY, pieces)]
+    assert live_records(cask) == [record.encode(1, 0, KEY, LONG), record.encode(1, ~(77 | 1 << 61), KEY, pieces)]
     assert cask.get(KEY) == Record(1, 77, b"00010203" + LONG[8:])
 
 
@@ -119,38 +119,38 @@ def test_every_expiry_is_kept(tmp_path: Path, expire_ms: int) -> None:
     with Bitcask(tmp_path, **OPEN) as cask:
         cask.put(KEY, LONG, expire_ms=3)
         change(cask, KEY, expire_ms=expire_ms)
-        assert (place_of(cask) >= CHAIN_MIN) == (expire_ms <= EXPIRY_MAX)
+        assert (entry_of(cask) >= CHAIN_MIN) == (expire_ms <= EXPIRY_MAX)
     with Bitcask(tmp_path, **OPEN) as cask:
         assert cask.get(KEY) == Record(1, expire_ms, LONG)
         assert cask.expires == ({KEY: expire_ms} if expire_ms else {})
         assert cask.measure(KEY, cask.bucket_of(KEY)) == (1, expire_ms, len(LONG))
-        change(cask, KEY, (0, b"x"))  # keeps it
+        change(cask, KEY, (0, b"x"))  # keeps the expiry
         assert cask.get(KEY) == Record(1, expire_ms, b"x" + LONG[1:])
 
 
 # ---------------------------------------------------------------------- the int in the keydir
 
 
-def test_a_chain_grows_by_what_builds_on_it() -> None:
+def test_extending_a_chain_handles_plain_empty_and_joined_deltas() -> None:
     base, first, expiry, second, joined = (locate(number, 64, 100 * number) for number in range(9, 14))
-    place = chain.extended(base, first, delta_format.flagged(1))
-    assert links(place) == [first, base]
-    assert chain.base_of(place) == place
-    place = chain.extended(place, expiry, delta_format.flagged(2, empty=True))
-    assert links(place) == [expiry, first, base]
-    assert chain.newest(place) == expiry
-    assert chain.base_of(place) == place
-    place = chain.extended(place, second, delta_format.flagged(EXPIRY_MAX))
-    assert links(place) == [second, first, base]
-    assert place & SIZE_MASK == SIZE_MASK
-    place = chain.extended(place, joined, delta_format.flagged(EXPIRY_MAX, joined=True))
-    assert links(place) == [joined, base]
-    assert links(chain.relinked(place, base, first)) == [joined, first]
-    assert links(chain.relinked(place, joined, first)) == [first, base]
-    assert chain.relinked(place, second, first) == place
-    place = chain.extended(base, expiry, delta_format.flagged(EXPIRY_MAX, empty=True))
-    assert links(place) == [expiry, base]
-    assert chain.base_of(place) == base
+    entry = chain.extended(base, first, delta_format.flagged(1))
+    assert links(entry) == [first, base]
+    assert chain.base_of(entry) == entry
+    entry = chain.extended(entry, expiry, delta_format.flagged(2, empty=True))
+    assert links(entry) == [expiry, first, base]
+    assert chain.newest(entry) == expiry
+    assert chain.base_of(entry) == entry
+    entry = chain.extended(entry, second, delta_format.flagged(EXPIRY_MAX))
+    assert links(entry) == [second, first, base]
+    assert entry & SIZE_MASK == SIZE_MASK
+    entry = chain.extended(entry, joined, delta_format.flagged(EXPIRY_MAX, joined=True))
+    assert links(entry) == [joined, base]
+    assert links(chain.relinked(entry, base, first)) == [joined, first]
+    assert links(chain.relinked(entry, joined, first)) == [first, base]
+    assert chain.relinked(entry, second, first) == entry
+    entry = chain.extended(base, expiry, delta_format.flagged(EXPIRY_MAX, empty=True))
+    assert links(entry) == [expiry, base]
+    assert chain.base_of(entry) == base
 
 
 @pytest.mark.parametrize("key_bytes", [4073, 4074, 4075, 9000])
@@ -163,11 +163,11 @@ def test_the_changes_of_a_value_with_a_long_key_are_kept(tmp_path: Path, key_byt
             change(cask, key, expire_ms=number)
         expected = Record(1, 4, b"01234" + LONG[5:])
         assert cask.get(key) == expected
-        sizes = [link & SIZE_MASK for link in links(place_of(cask, key))]
+        sizes = [link & SIZE_MASK for link in links(entry_of(cask, key))]
         assert len(sizes) == 7
     with Bitcask(tmp_path, **OPEN) as cask:
         assert cask.get(key) == expected
-        assert [link & SIZE_MASK for link in links(place_of(cask, key))] == sizes
+        assert [link & SIZE_MASK for link in links(entry_of(cask, key))] == sizes
 
 
 # ---------------------------------------------------------------------- pieces
@@ -176,7 +176,7 @@ pieces = st.lists(st.tuples(st.integers(0, 60), st.binary(max_size=20)), max_siz
 
 
 @given(st.binary(max_size=40), st.lists(pieces, max_size=6), st.integers(0, 40))
-def test_joined_pieces_do_what_they_did_one_by_one(
+def test_joined_pieces_equal_the_pieces_applied_in_order(
     base: bytes, deltas: list[list[delta_format.Piece]], cut: int
 ) -> None:
     string, values = bytearray(base), []
@@ -196,7 +196,7 @@ def test_joined_pieces_do_what_they_did_one_by_one(
         pack("<III", 9, 5, 2) + b"123", pack("<III", 9, 1 << 31, 1) + b"1", pack("<IB", 9, 0),
     ],
 )  # fmt: skip
-def test_a_delta_that_does_not_fit_is_refused(value: bytes) -> None:
+def test_a_malformed_delta_is_rejected(value: bytes) -> None:
     assert delta_format.combine(9, [b"", pack("<I", 9)]) == (9, [])
     with pytest.raises(delta_format.BadDelta) as caught:
         delta_format.combine(9, [b"", value, b""])
@@ -206,25 +206,25 @@ def test_a_delta_that_does_not_fit_is_refused(value: bytes) -> None:
 # ---------------------------------------------------------------------- what is written
 
 
-def test_what_weighs_too_much_is_written_whole(cask: Bitcask, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_string_is_rewritten_when_its_deltas_cost_too_much(cask: Bitcask, monkeypatch: pytest.MonkeyPatch) -> None:
     cask.put(KEY, LONG)
     change(cask, KEY, (0, b"x" * (len(LONG) // 2)))
-    assert place_of(cask) < CHAIN_MIN
+    assert entry_of(cask) < CHAIN_MIN
     sizes = []
     for number in range(100):
         change(cask, KEY, (number * 9, b"%d" % number))
-        sizes.append(len(links(place_of(cask))))
+        sizes.append(len(links(entry_of(cask))))
     assert max(sizes) * batch.DELTA_COST <= len(LONG) // 2 + batch.DELTA_COST
     assert sizes.count(1) > 3
     monkeypatch.setattr(batch, "PIECES_MAX", 3)
     cask.put(KEY, LONG)
     change(cask, KEY, *((number * 9, b"x") for number in range(3)))
-    assert place_of(cask) >= CHAIN_MIN
+    assert entry_of(cask) >= CHAIN_MIN
     change(cask, KEY, *((number * 9, b"x") for number in range(4)))
-    assert place_of(cask) < CHAIN_MIN
+    assert entry_of(cask) < CHAIN_MIN
 
 
-def test_a_batch_writes_again_only_so_much_of_what_was_there(cask: Bitcask, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_batch_limits_the_bytes_that_it_rewrites(cask: Bitcask, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batch, "REWRITTEN_BYTES_MAX", 5 * len(LONG) // 2)
     keys = [b"%d" % number for number in range(4)]
     for key in keys:
@@ -233,11 +233,11 @@ def test_a_batch_writes_again_only_so_much_of_what_was_there(cask: Bitcask, monk
     for key in keys:
         changes.patch(key).write(0, b"y" * (len(LONG) - 1))
     cask.commit(changes, cask.applied + 1, 1, 1)
-    assert [place_of(cask, key) >= CHAIN_MIN for key in keys] == [False, False, True, True]
+    assert [entry_of(cask, key) >= CHAIN_MIN for key in keys] == [False, False, True, True]
     assert set(contents(cask).values()) == {Record(1, 0, b"y" * (len(LONG) - 1) + LONG[-1:])}
 
 
-def test_a_string_that_has_become_far_longer_is_read_piece_by_piece(cask: Bitcask) -> None:
+def test_a_greatly_extended_string_is_read_in_chunks(cask: Bitcask) -> None:
     cask.put(KEY, LONG)
     change(cask, KEY, (5 << 20, b"end"), (1 << 20, b"between"), expire_ms=8)
     expected = (LONG.ljust(1 << 20, b"\0") + b"between").ljust(5 << 20, b"\0") + b"end"
@@ -252,39 +252,39 @@ def test_a_string_that_has_become_far_longer_is_read_piece_by_piece(cask: Bitcas
     assert cask.get(KEY) == Record(1, 8, expected)
 
 
-def test_a_fingerprint_does_not_tell_how_a_value_came_about(cask: Bitcask) -> None:
+def test_a_fingerprint_is_independent_of_deltas(cask: Bitcask) -> None:
     cask.put(KEY, LONG)
     change(cask, KEY, (3, b"one"), expire_ms=7)
-    assert place_of(cask) >= CHAIN_MIN
+    assert entry_of(cask) >= CHAIN_MIN
     found = cask.fingerprint(KEY)
     cask.put(KEY, LONG[:3] + b"one" + LONG[6:], expire_ms=7)
-    assert place_of(cask) < CHAIN_MIN
+    assert entry_of(cask) < CHAIN_MIN
     assert cask.fingerprint(KEY) == found
 
 
 # ---------------------------------------------------------------------- several files
 
 
-@pytest.mark.usefixtures("way")
+@pytest.mark.usefixtures("merge_strategy")
 @pytest.mark.parametrize("positions", [(0,), (1,), (2,), (3,), (0, 1), (1, 2), (1, 2, 3), (0, 1, 2, 3)], ids=str)
 def test_a_chain_over_several_files_survives_the_merge_of_any_of_them(tmp_path: Path, positions: tuple[int]) -> None:
     with Bitcask(tmp_path, **OPEN) as cask:
         cask.put(KEY, LONG[::-1])  # dead
         cask.put(KEY, LONG, expire_ms=3)
-        begin_a_file(cask)
+        roll_over(cask)
         change(cask, KEY, expire_ms=4)  # dead
         change(cask, KEY, (0, b"one"))
         change(cask, KEY, (1, b"two"))
-        begin_a_file(cask)
+        roll_over(cask)
         cask.put(b"other", LONG)
         change(cask, KEY, (len(LONG), b"three"), expire_ms=5)
         change(cask, KEY, expire_ms=6)  # dead
-        begin_a_file(cask)
+        roll_over(cask)
         change(cask, KEY, expire_ms=7)
-        begin_a_file(cask)
-        expected, in_use = contents(cask), len(links(place_of(cask)))
+        roll_over(cask)
+        expected, in_use = contents(cask), len(links(entry_of(cask)))
         assert (expected[KEY], in_use) == (Record(1, 7, b"otwo" + LONG[4:] + b"three"), 5)
-        merge_alone(cask, *positions)
+        merge_only(cask, *positions)
         assert contents(cask) == expected
         assert len(cask.files) == 6 - len(positions)
         merged = cask.files[positions[0]]
@@ -293,7 +293,7 @@ def test_a_chain_over_several_files_survives_the_merge_of_any_of_them(tmp_path: 
         change(cask, KEY, (0, b"O"))
         expected = contents(cask)
         assert expected[KEY] == Record(1, 7, b"Otwo" + LONG[4:] + b"three")
-        assert len(links(place_of(cask))) == in_use
+        assert len(links(entry_of(cask))) == in_use
     assert check(tmp_path) == []
     with Bitcask(tmp_path, **OPEN) as cask:
         assert contents(cask) == expected
@@ -302,28 +302,28 @@ def test_a_chain_over_several_files_survives_the_merge_of_any_of_them(tmp_path: 
 
 
 def bytes_in_use(cask: Bitcask, number: int) -> int:
-    """How many bytes the records take that the keydir points at in this file."""
-    found = [link for keys in cask.buckets for place in keys.values() for link in links(place) if link >> 44 == number]
+    """Returns the size of the live records in file `number`."""
+    found = [link for keys in cask.buckets for entry in keys.values() for link in links(entry) if link >> 44 == number]
     contents = cask._file_of(found[0]).contents() if found else b""
     return sum(record.size_at(contents, offset_of(link)) for link in found)
 
 
-@pytest.mark.usefixtures("way")
+@pytest.mark.usefixtures("merge_strategy")
 @pytest.mark.parametrize("end", ["replaced", "deleted", "cleared", "group cleared", "deleted, and there again"])
 @pytest.mark.parametrize("first", [0, 1, 2, 3])
 @pytest.mark.parametrize("second", [0, 1, 2, 3])
 def test_a_dead_chain_never_comes_back(tmp_path: Path, end: str, first: int, second: int) -> None:
-    """Whichever of its files are merged first: dead deltas may lie behind another base, or none."""
+    """Any merge order is safe, although it may leave dead deltas after a different base or after none."""
     with Bitcask(tmp_path, **OPEN) as cask:
         cask.put(b"stays", b"1")
         cask.put(KEY, LONG[::-1])
-        begin_a_file(cask)
+        roll_over(cask)
         cask.put(b"stays too", b"1")
         cask.put(KEY, LONG, expire_ms=3)
-        begin_a_file(cask)
+        roll_over(cask)
         cask.put(b"and this", b"1")
         change(cask, KEY, (0, b"one"), expire_ms=4)
-        begin_a_file(cask)
+        roll_over(cask)
         changes = cask.batch()
         if end == "cleared":
             changes.clear()
@@ -334,15 +334,15 @@ def test_a_dead_chain_never_comes_back(tmp_path: Path, end: str, first: int, sec
         else:
             changes.delete(KEY)
         cask.commit(changes, cask.applied + 1, 1, 1)
-        begin_a_file(cask)
+        roll_over(cask)
         cask.put(b"last", b"1")
         if end == "deleted, and there again":
             cask.put(KEY, LONG * 2)
             change(cask, KEY, (3, b"new"))
-        begin_a_file(cask)
+        roll_over(cask)
         expected, expires = contents(cask), dict(cask.expires)
-        merge_alone(cask, first)
-        merge_alone(cask, second)
+        merge_only(cask, first)
+        merge_only(cask, second)
     assert check(tmp_path, buckets=4, groups=GROUPS) == check(tmp_path) == []
     for _ in range(2):
         with Bitcask(tmp_path, **OPEN) as cask:
@@ -350,7 +350,7 @@ def test_a_dead_chain_never_comes_back(tmp_path: Path, end: str, first: int, sec
             cask.merge()
 
 
-@pytest.mark.usefixtures("way")
+@pytest.mark.usefixtures("merge_strategy")
 @pytest.mark.parametrize("after", ["change", "expire", "join", "replace", "delete"])
 def test_a_chain_may_change_at_any_moment_of_a_merge(
     tmp_path: Path, after: str, monkeypatch: pytest.MonkeyPatch
@@ -363,10 +363,10 @@ def test_a_chain_may_change_at_any_moment_of_a_merge(
         with Bitcask(path, **OPEN) as cask:
             cask.put(KEY, LONG)
             change(cask, KEY, (0, b"one"))
-            begin_a_file(cask)
+            roll_over(cask)
             change(cask, KEY, (3, b"two"))
             change(cask, KEY, expire_ms=5)
-            begin_a_file(cask)
+            roll_over(cask)
             cask._maintenance.expect_dead()
             work = cask.maintain()
             for _ in range(step):
@@ -389,9 +389,7 @@ def test_a_chain_may_change_at_any_moment_of_a_merge(
     assert step > 10
 
 
-def test_a_tally_counts_every_record_of_a_chain_a_slice_at_a_time(
-    cask: Bitcask, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_tally_counts_every_record_of_a_chain_in_slices(cask: Bitcask, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batch, "DELTA_COST", 0)
     monkeypatch.setattr(live, "SLICE_KEYS", 100)
     keys = [b"%d" % number for number in range(20)]
@@ -399,11 +397,11 @@ def test_a_tally_counts_every_record_of_a_chain_a_slice_at_a_time(
         cask.put(key, LONG)
         for number in range(60):
             change(cask, key, (number, b"x"))
-    begin_a_file(cask)
+    roll_over(cask)
     parts = list(live.locations(cask.buckets))
     assert max(map(len, parts)) < 200
     assert sorted(link for part in parts for link in part) == sorted(
-        link for key in keys for link in links(place_of(cask, key))
+        link for key in keys for link in links(entry_of(cask, key))
     )
     cask.put(keys[0], b"")
     tally(cask)
@@ -413,10 +411,10 @@ def test_a_tally_counts_every_record_of_a_chain_a_slice_at_a_time(
     assert not file.clean
 
 
-def test_a_snapshot_has_the_chains_and_keeps_them(tmp_path: Path) -> None:
+def test_a_snapshot_preserves_chains(tmp_path: Path) -> None:
     with Bitcask(tmp_path / "from", **OPEN) as cask:
         cask.put(KEY, LONG)
-        begin_a_file(cask)
+        roll_over(cask)
         change(cask, KEY, (0, b"one"), expire_ms=6)
         expected = contents(cask)
         with cask.snapshot() as snapshot:
@@ -432,8 +430,8 @@ def test_a_snapshot_has_the_chains_and_keeps_them(tmp_path: Path) -> None:
         assert contents(cask) == expected
 
 
-def test_file_numbers_are_used_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A location has 64 bits at the most, or it would be taken for a chain."""
+def test_file_numbers_are_reused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A location must fit in 64 bits, or it would be mistaken for a chain."""
     monkeypatch.setattr(bitcask, "FILES_MAX", 8)
     random = Random(1)
     with Bitcask(tmp_path, buckets=4, disk=QuickDisk(), segment_bytes=30_000, cache_bytes=3 * 4096) as cask:
@@ -455,11 +453,11 @@ def test_file_numbers_are_used_again(tmp_path: Path, monkeypatch: pytest.MonkeyP
         assert len(cask.numbered) == 8
 
 
-# ---------------------------------------------------------------------- cuts and damage
+# ---------------------------------------------------------------------- truncation and corruption
 
 
 def log_with_chains(path: Path) -> tuple[dict[int, dict[bytes, Record | None]], dict[int, int]]:
-    """Returns the states by index, and where in the file each ends."""
+    """Writes a log with chains. Returns the state at each index, and the file offset at which each index ends."""
     cask = Bitcask(path, **OPEN)
     states, ends = {0: contents(cask)}, {0: FILE_HEAD_BYTES}
     value = bytes(range(256)) * 5
@@ -480,7 +478,7 @@ def log_with_chains(path: Path) -> tuple[dict[int, dict[bytes, Record | None]], 
     return states, ends
 
 
-def test_a_log_with_chains_cut_at_any_byte_is_the_state_after_its_last_whole_batch(
+def test_a_log_with_chains_truncated_at_any_byte_recovers_its_last_complete_batch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batch, "DELTA_COST", 0)
@@ -498,18 +496,18 @@ def test_a_log_with_chains_cut_at_any_byte_is_the_state_after_its_last_whole_bat
         abandon(cask)
 
 
-def test_a_flipped_bit_in_any_record_of_a_chain_is_damage(tmp_path: Path) -> None:
-    """Also for who asks for the length alone."""
+def test_a_flipped_bit_in_any_record_of_a_chain_is_detected(tmp_path: Path) -> None:
+    """Corruption of the base is also detected by `measure`."""
     cask = Bitcask(tmp_path, **OPEN)
     cask.put(KEY, LONG)
     change(cask, KEY, (3, b"one"))
     change(cask, KEY, expire_ms=1000)
     expected = cask.get(KEY)
-    in_use = zip(reversed(links(place_of(cask))), written_by(cask), strict=True)
+    in_use = zip(reversed(links(entry_of(cask))), live_records(cask), strict=True)
     places = [(offset_of(link), len(one)) for link, one in in_use]
     path, bucket = cask.files[0].path, cask.bucket_of(KEY)
-    told: list[Damaged] = []
-    cask.on_damage = told.append
+    reported: list[Damaged] = []
+    cask.on_damage = reported.append
     data = path.read_bytes()
     base_bytes = places[0][1]
     for offset, size in places:
@@ -523,7 +521,7 @@ def test_a_flipped_bit_in_any_record_of_a_chain_is_damage(tmp_path: Path) -> Non
             with pytest.raises(Damaged) as caught:
                 cask.get(KEY)
             assert caught.value.offset == offset
-            assert told.pop() is caught.value
+            assert reported.pop() is caught.value
             if size == base_bytes:
                 with pytest.raises(Damaged):
                     cask.measure(KEY, bucket)
@@ -536,7 +534,7 @@ def test_a_flipped_bit_in_any_record_of_a_chain_is_damage(tmp_path: Path) -> Non
 
 
 def deltas(cask: Bitcask, *rows: tuple[bytes, int, bytes]) -> None:
-    """Appends deltas as they are: (key, field, value)."""
+    """Appends raw deltas, given as (key, field, value)."""
     records = [record.encode(1, field, key, value) for key, field, value in rows]
     keys = [key for key, _, _ in rows]
     fields = [field for _, field, _ in rows]
@@ -544,30 +542,30 @@ def deltas(cask: Bitcask, *rows: tuple[bytes, int, bytes]) -> None:
     cask.append(cask.applied + 1, 1, 1, columns)
 
 
-def test_a_delta_that_does_not_fit_is_damage_and_the_check_names_it(tmp_path: Path) -> None:
+def test_an_inconsistent_delta_is_corruption_and_check_reports_it(tmp_path: Path) -> None:
     with Bitcask(tmp_path, **OPEN) as cask:
         cask.put(KEY, LONG)
         cask.put(b"good", LONG)
         change(cask, b"good", (0, b"x"))
         deltas(cask, (b"gone", ~8, b""), (KEY, ~7, pack("<I", 5)))
-        with pytest.raises(Damaged, match="does not fit what it changes") as caught:
+        with pytest.raises(Damaged, match="inconsistent with its base") as caught:
             cask.get(KEY)
         assert (b"gone" in cask, cask.expires) == (False, {KEY: 7})
     offset = caught.value.offset
     assert check(tmp_path) == [
-        (tmp_path / "000001.0.data", offset - 25, "damage", "it changes a value that is not there"),
+        (tmp_path / "000001.0.data", offset - 25, "damage", "a delta has no base record"),
         (tmp_path / "000001.0.data", offset, "damage", caught.value.reason),
     ]
 
 
-def test_a_dead_delta_without_a_base_is_no_damage(tmp_path: Path) -> None:
+def test_a_dead_delta_without_a_base_is_not_corruption(tmp_path: Path) -> None:
     with Bitcask(tmp_path, **OPEN) as cask:
         keys = [b"put", b"plain", b"deleted"]
         deltas(cask, *((key, ~5, b"") for key in keys))
         cask.put(b"put", b"1", expire_ms=3)
         cask.put(b"plain", b"1")
         deltas(cask, (b"plain", ~5, b""))
-        begin_a_file(cask)
+        roll_over(cask)
         cask.put(b"deleted", b"1")
         cask.delete(b"deleted")
         expected = contents(cask)
@@ -576,10 +574,10 @@ def test_a_dead_delta_without_a_base_is_no_damage(tmp_path: Path) -> None:
         assert contents(cask) == expected == {b"put": Record(1, 3, b"1"), b"plain": Record(1, 5, b"1")}
 
 
-# ---------------------------------------------------------------------- the batch as released versions gave it
+# ---------------------------------------------------------------------- the released Batch API
 
 
-def test_a_batch_encodes_as_ever(cask: Bitcask) -> None:
+def test_the_encoding_of_a_batch_is_stable(cask: Bitcask) -> None:
     cask.put(b"gone", b"1")
     changes = cask.batch()
     changes.put(b"a", b"1")
@@ -607,7 +605,7 @@ def test_a_batch_encodes_as_ever(cask: Bitcask) -> None:
     assert cask.batch().encode() == (b"", [])
 
 
-def test_a_patch_is_read_before_it_is_written(cask: Bitcask) -> None:
+def test_a_patch_is_readable_before_the_commit(cask: Bitcask) -> None:
     cask.put(KEY, LONG, expire_ms=5)
     changes = cask.batch()
     patch = changes.patch(KEY)

@@ -1,4 +1,4 @@
-"""Deadlines: what is due is exactly what the truth says, whatever happened to keys and clock in between."""
+"""`Deadlines` agrees with the authoritative expiry table under any changes to the keys and the clock."""
 
 from __future__ import annotations
 
@@ -13,26 +13,27 @@ from respkv.storage.bitcask.deadlines import Deadlines
 
 
 class DeadlinesMachine(RuleBasedStateMachine):
-    """Against a plain dict: keys come, change, go behind the index's back; the clock may go back too. A second has four
-    milliseconds, and nothing stale is left alone."""
+    """Compares the index with a dict while keys are set, changed and removed without notice, and the clock moves both
+    ways. A "second" is 4 ms, and no stale entries are tolerated.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self.patches = pytest.MonkeyPatch()
         self.patches.setattr(deadlines_module, "_SECOND_BITS", 2)
         self.patches.setattr(deadlines_module, "_SLACK", 0)
-        self.truth: dict[bytes, int] = {}
-        self.deadlines = Deadlines(self.truth)
+        self.expires: dict[bytes, int] = {}
+        self.deadlines = Deadlines(self.expires)
         self.now_ms = 50
 
     @rule(key=st.integers(0, 20), at_ms=st.integers(1, 100))
-    def give(self, key: int, at_ms: int) -> None:
-        self.truth[b"%d" % key] = at_ms
+    def set_deadline(self, key: int, at_ms: int) -> None:
+        self.expires[b"%d" % key] = at_ms
         self.deadlines.add_all([b"%d" % key], [at_ms])
 
     @rule(key=st.integers(0, 20))
-    def take_away(self, key: int) -> None:
-        self.truth.pop(b"%d" % key, None)
+    def remove_deadline(self, key: int) -> None:
+        self.expires.pop(b"%d" % key, None)
 
     @rule(now_ms=st.integers(0, 110))
     def tick(self, now_ms: int) -> None:
@@ -46,8 +47,8 @@ class DeadlinesMachine(RuleBasedStateMachine):
         assert set(found) <= expected
 
     @rule()
-    def start_anew(self) -> None:
-        self.deadlines = Deadlines(self.truth)
+    def rebuild(self) -> None:
+        self.deadlines = Deadlines(self.expires)
 
     @invariant()
     def all_due(self) -> None:
@@ -57,31 +58,31 @@ class DeadlinesMachine(RuleBasedStateMachine):
         self.patches.undo()
 
     def expected(self) -> set[bytes]:
-        return {key for key, at_ms in self.truth.items() if at_ms <= self.now_ms}
+        return {key for key, at_ms in self.expires.items() if at_ms <= self.now_ms}
 
 
 TestDeadlines = DeadlinesMachine.TestCase
 
 
-def test_a_key_that_is_written_again_and_again_does_not_fill_the_index() -> None:
-    truth: dict[bytes, int] = {}
-    deadlines = Deadlines(truth)
+def test_rewriting_one_key_does_not_grow_the_index() -> None:
+    expires: dict[bytes, int] = {}
+    deadlines = Deadlines(expires)
     for at_ms in range(1, 50_000):
-        truth[b"k"] = at_ms
+        expires[b"k"] = at_ms
         deadlines.add_all([b"k"], [at_ms])
     assert sum(map(len, deadlines._keys.values())) + len(deadlines._cleaned) < 2000
     assert deadlines.due(49_999, 10) == [b"k"]
     assert deadlines.due(49_998, 10) == []
 
 
-def test_masses_that_fall_due_at_once_all_come() -> None:
+def test_many_keys_that_expire_at_once_are_all_returned() -> None:
     deadlines = Deadlines({b"%d" % i: 5 + i % 2 for i in range(40_000)})
     assert len(list(deadlines.due_keys(4))) == 0
     assert len(list(deadlines.due_keys(5))) == 20_000
     assert len(list(deadlines.due_keys(6))) == 40_000
 
 
-def test_a_sample_takes_keys_of_full_and_of_empty_seconds_alike() -> None:
+def test_sampling_is_uniform_across_dense_and_sparse_seconds() -> None:
     crowd = {b"c%d" % i: 5000 for i in range(900)}
     scattered = {b"s%d" % i: 10_000 + 2000 * i for i in range(100)}
     deadlines = Deadlines(crowd | scattered)

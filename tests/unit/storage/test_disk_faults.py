@@ -1,7 +1,7 @@
-"""The disk refuses any one call, or all from then on: nothing synced is lost, and nothing wrong is read.
+"""When any disk call fails, once or permanently, no synced data is lost and no wrong data is read.
 
-`Faulty` fails the n-th call of a fixed story, for every n, with EIO or ENOSPC; a write fails half done. What the
-process had written stays, as it does when a process ends and the machine does not; power cuts are in `tests/property`.
+`Faulty` fails the n-th call of a fixed scenario, for every n, with EIO or ENOSPC; a failing write is half done. Written
+data survives, as in a process crash. Power failures are tested in `tests/property`.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ FAULTS = [(errno.EIO, False), (errno.ENOSPC, False), (errno.EIO, True)]
 
 
 def each_call(tmp_path: Path, story: Callable[[Path, Faulty], Any], step: int = 1) -> Iterator[tuple[Path, Faulty]]:
-    """A fresh directory and a disk for every call that `story` makes, and every kind of fault in turn."""
+    """Yields a fresh directory and a faulty disk for each disk call of `story`, cycling through the kinds of fault."""
     whole = tmp_path / "whole"
     whole.mkdir()
     disk = Faulty(whole, 0, 0)
@@ -93,8 +93,8 @@ def each_call(tmp_path: Path, story: Callable[[Path, Faulty], Any], step: int = 
 # --- data files ---
 
 
-def test_a_call_that_fails_costs_a_bitcask_nothing_that_was_synced(tmp_path: Path) -> None:
-    """Opening, roll-over, seal, hint, merge, clear, installation, close."""
+def test_a_failed_call_loses_no_synced_bitcask_data(tmp_path: Path) -> None:
+    """The scenario covers opening, rollover, sealing, hints, merges, a clear, a snapshot installation and closing."""
     refused = 0
     for root, disk in each_call(tmp_path, lambda root, disk: Story(root, disk).tell()):
         story = Story(root, disk)
@@ -104,7 +104,7 @@ def test_a_call_that_fails_costs_a_bitcask_nothing_that_was_synced(tmp_path: Pat
             refused += 1
         assert disk.faults
         if story.cask is not None and not story.cask.closed:
-            assert contents(story.cask) == story.states[story.cask.applied]  # what is in use stays right
+            assert contents(story.cask) == story.states[story.cask.applied]  # reads stay correct
         abandon(story.cask)
         story.states.setdefault(0, {})
         cask = open_cask(root / "log", CrashDisk(root))
@@ -117,7 +117,7 @@ def test_a_call_that_fails_costs_a_bitcask_nothing_that_was_synced(tmp_path: Pat
     assert refused > 100
 
 
-def test_a_sync_that_failed_is_not_tried_again(tmp_path: Path) -> None:
+def test_a_failed_sync_is_not_retried(tmp_path: Path) -> None:
     disk = Faulty(tmp_path, 0, errno.EIO)
     cask = open_cask(tmp_path / "log", disk)
     cask.put(b"key", b"value")
@@ -134,7 +134,7 @@ def test_a_sync_that_failed_is_not_tried_again(tmp_path: Path) -> None:
 
 
 class Unreadable(Disk):
-    """Whatever lies in the files of `bad` cannot be read."""
+    """A disk on which reads fail for the files named in `bad`."""
 
     def __init__(self) -> None:
         self.bad: set[str] = set()
@@ -149,7 +149,7 @@ LONG = b"long" * 5000
 
 
 def unreadable_cask(path: Path) -> tuple[Bitcask, Unreadable, list[Damaged]]:
-    """Two files, the first of them bad, and what `on_damage` is told."""
+    """Returns a Bitcask whose first of two files is unreadable, its disk, and the errors passed to `on_damage`."""
     disk = Unreadable()
     cask = Bitcask(path, segment_bytes=1 << 16, disk=disk)
     cask.put(b"bad", b"value")
@@ -157,15 +157,15 @@ def unreadable_cask(path: Path) -> tuple[Bitcask, Unreadable, list[Damaged]]:
     cask.put(b"bad-base", LONG)
     while len(cask.files) < 2:
         cask.put(b"filler", b"x" * 2000)
-    told: list[Damaged] = []
+    reported: list[Damaged] = []
     cask.put(b"good", b"value")
     batch = cask.batch()
     batch.patch(b"bad-base").write(0, b"changed")
     cask.commit(batch, cask.applied + 1, 1, 1)
     cask._measured.clear()
-    cask.on_damage = told.append
+    cask.on_damage = reported.append
     disk.bad.add("000001.0.data")
-    return cask, disk, told
+    return cask, disk, reported
 
 
 @pytest.mark.parametrize(
@@ -182,11 +182,11 @@ def unreadable_cask(path: Path) -> tuple[Bitcask, Unreadable, list[Damaged]]:
         lambda cask: cask.merge(),
     ],
 )
-def test_what_cannot_be_read_is_damage_of_its_record_alone(tmp_path: Path, read: Callable[[Bitcask], Any]) -> None:
-    cask, disk, told = unreadable_cask(tmp_path)
+def test_a_read_error_affects_only_its_own_record(tmp_path: Path, read: Callable[[Bitcask], Any]) -> None:
+    cask, disk, reported = unreadable_cask(tmp_path)
     with pytest.raises(Damaged, match=r"000001\.0\.data is damaged at byte \d+: .*cannot be read"):
         read(cask)
-    assert [damage.file.name for damage in told] in (["000001.0.data"], [])
+    assert [damage.file.name for damage in reported] in (["000001.0.data"], [])
     assert cask.get_plain(cask.bucket_of(b"good"), b"good") == b"value"
     cask.put(b"more", b"1")
     disk.bad.clear()
@@ -194,21 +194,21 @@ def test_what_cannot_be_read_is_damage_of_its_record_alone(tmp_path: Path, read:
     cask.close()
 
 
-def test_a_value_whose_reading_is_under_way_when_the_disk_goes_bad_is_damaged(tmp_path: Path) -> None:
-    cask, disk, told = unreadable_cask(tmp_path)
+def test_a_read_error_during_a_streaming_read_is_reported_as_corruption(tmp_path: Path) -> None:
+    cask, disk, reported = unreadable_cask(tmp_path)
     disk.bad.clear()
     reading = cask.read_long(b"bad-long", cask.bucket_of(b"bad-long"), 10000)
     assert reading is not None
     disk.bad.add("000001.0.data")
     with pytest.raises(Damaged, match="cannot be read"):
         list(reading)
-    assert len(told) == 1
+    assert len(reported) == 1
     cask.close()
 
 
-def test_a_file_that_somebody_cuts_while_it_is_open_is_damaged(tmp_path: Path) -> None:
-    """A map would end the process with SIGBUS."""
-    cask, disk, told = unreadable_cask(tmp_path)
+def test_external_truncation_of_an_open_file_is_reported_as_corruption(tmp_path: Path) -> None:
+    """With mmap, this would kill the process with SIGBUS."""
+    cask, disk, reported = unreadable_cask(tmp_path)
     disk.bad.clear()
     os.truncate(tmp_path / "000002.0.data", 100)
     os.truncate(tmp_path / "000001.0.data", 100)
@@ -217,7 +217,7 @@ def test_a_file_that_somebody_cuts_while_it_is_open_is_damaged(tmp_path: Path) -
             cask.get(key)
     with pytest.raises(Damaged):
         cask.merge()
-    assert len(told) == 2
+    assert len(reported) == 2
     cask.close()
     assert any(finding.is_damage for finding in check(tmp_path))
 
@@ -254,38 +254,43 @@ def test_a_journal_that_cannot_be_read_is_damaged(tmp_path: Path, monkeypatch: p
     Journal.open(tmp_path, (0,)).close()
 
 
-def tell_journal(root: Path, disk: Faulty, synced: list[Any]) -> None:
-    """Opening, roll-over, trimming, reuse of segments, a loss, close; `synced` gets what may be found afterwards."""
-    told: list[BaseException] = []  # the node stops at the first
+def run_journal_scenario(root: Path, disk: Faulty, synced: list[Any]) -> None:
+    """Runs a scenario of opening, rollover, trimming, segment reuse, log loss and closing.
+
+    `synced` receives the states that recovery may find afterwards.
+    """
+    reported: list[BaseException] = []  # a node stops at the first error
     journal = Journal.open(root / "journal", (0,), segment_bytes=1024, disk=disk)
-    journal.on_failure = told.append
+    journal.on_failure = reported.append
     shard_log = journal.logs[0]
     synced.append((states(journal), shard_log.standing))
     try:
-        for turn in range(14):
-            shard_log.setCurrentTerm(shard_log.term + 1, "b" if turn % 2 else None)
-            shard_log.add(b"\0" + b"%d" % turn * 200, shard_log.last_index + 1, shard_log.term)
-            if turn % 5 == 4:
+        for step in range(14):
+            shard_log.setCurrentTerm(shard_log.term + 1, "b" if step % 2 else None)
+            shard_log.add(b"\0" + b"%d" % step * 200, shard_log.last_index + 1, shard_log.term)
+            if step % 5 == 4:
                 shard_log.truncate(shard_log.last_index)
-            if turn % 3 == 2:
+            if step % 3 == 2:
                 shard_log.trim(shard_log.last_index - 1)
-            if turn == 9:
+            if step == 9:
                 shard_log.lose()
                 shard_log.stand(Standing.LEARNER)
             synced.append((states(journal), shard_log.standing))
             journal.flush_and_wait()
-            if told:
-                raise told[0]
+            if reported:
+                raise reported[0]
             del synced[:-1]
             journal.release()
-            if told:
-                raise told[0]
+            if reported:
+                raise reported[0]
     finally:
         journal.close()
 
 
 def only_checkpoint(old: Any, new: Any, standing: Standing) -> Any:
-    """What there is if of a roll-over only the checkpoint arrived: the newest base, term, vote and standing."""
+    """Returns the state after a rollover of which only the checkpoint is durable: the newest base, term, vote and voter
+    status.
+    """
     term, vote, new_log = new
     base, old_log = new_log[0], old[2]
     known = any(entry[1:] == base[1:] for entry in old_log)
@@ -293,12 +298,12 @@ def only_checkpoint(old: Any, new: Any, standing: Standing) -> Any:
     return {0: (term, vote, log if base[1] >= old_log[0][1] else old_log)}, standing
 
 
-def test_a_call_that_fails_is_told_and_costs_a_journal_nothing_that_was_synced(tmp_path: Path) -> None:
+def test_a_failed_call_is_reported_and_loses_no_synced_journal_data(tmp_path: Path) -> None:
     refused = 0
-    for root, disk in each_call(tmp_path, lambda root, disk: tell_journal(root, disk, [])):
+    for root, disk in each_call(tmp_path, lambda root, disk: run_journal_scenario(root, disk, [])):
         synced: list[Any] = []
         try:
-            tell_journal(root, disk, synced)
+            run_journal_scenario(root, disk, synced)
         except OSError:
             refused += 1
         assert disk.faults
@@ -311,7 +316,7 @@ def test_a_call_that_fails_is_told_and_costs_a_journal_nothing_that_was_synced(t
 
 
 class Small(CrashDisk):
-    """Has room for files of `size` bytes in all; where one does not fit, as much of it as fits is reserved."""
+    """A disk with a capacity of `size` bytes. An allocation that does not fit reserves what is left, then fails."""
 
     def __init__(self, root: Path, size: int = 1 << 40) -> None:
         super().__init__(root)
@@ -342,7 +347,7 @@ def segment_sizes(root: Path) -> list[int]:
     return [path.stat().st_size for _, path in segment.list_segments(root)]
 
 
-def test_a_journal_starts_and_lives_on_where_there_is_no_room_for_a_segment_of_the_usual_size(tmp_path: Path) -> None:
+def test_a_journal_works_without_space_for_a_full_size_segment(tmp_path: Path) -> None:
     disk = Small(tmp_path)
     start = partial(Journal.open, tmp_path, (0,), segment_bytes=4 * MIB, disk=disk)
     journal = start()
@@ -353,7 +358,7 @@ def test_a_journal_starts_and_lives_on_where_there_is_no_room_for_a_segment_of_t
     journal = start()
     assert states(journal) == before
     assert segment_sizes(tmp_path) == [journal._at + SCANT_BYTES]
-    disk.size = disk.used() + MIB  # something else has taken what the old segment gave back
+    disk.size = disk.used() + MIB  # another process has used the space that the old segment freed
     grow(journal, 12)
     assert len(segment_sizes(tmp_path)) == 3
     assert max(segment_sizes(tmp_path)) < MIB
@@ -361,7 +366,7 @@ def test_a_journal_starts_and_lives_on_where_there_is_no_room_for_a_segment_of_t
     journal.flush_and_wait()
     journal.release()
     assert len(segment_sizes(tmp_path)) == 1
-    assert not list(tmp_path.glob("*.spare")), "a scant segment is not used again"
+    assert not list(tmp_path.glob("*.spare")), "an undersized segment is not reused"
     disk.size += 4 * MIB
     grow(journal, 6)
     assert segment_sizes(tmp_path)[-1] == 4 * MIB
@@ -372,24 +377,24 @@ def test_a_journal_starts_and_lives_on_where_there_is_no_room_for_a_segment_of_t
     journal.close()
 
 
-def test_a_roll_over_without_any_room_is_told_and_costs_nothing_that_was_synced(tmp_path: Path) -> None:
+def test_a_rollover_on_a_full_disk_is_reported_and_loses_no_synced_data(tmp_path: Path) -> None:
     disk = Small(tmp_path)
     journal = Journal.open(tmp_path, (0,), segment_bytes=MIB, disk=disk)
     grow(journal, 10)
     disk.size = disk.used()
     before = states(journal)
-    told: list[BaseException] = []
-    journal.on_failure = told.append
+    reported: list[BaseException] = []
+    journal.on_failure = reported.append
     journal.logs[0].add(b"\0" * MIB, journal.logs[0].last_index + 1, 1)
     journal.flush()
-    assert [getattr(error, "errno", None) for error in told] == [errno.ENOSPC]
+    assert [getattr(error, "errno", None) for error in reported] == [errno.ENOSPC]
     journal.close()
     journal = Journal.open(tmp_path, (0,), segment_bytes=MIB, disk=disk)
     assert states(journal) == before
     journal.close()
 
 
-def test_a_journal_starts_where_what_it_holds_has_no_room_twice(tmp_path: Path) -> None:
+def test_a_journal_opens_without_space_for_a_second_copy(tmp_path: Path) -> None:
     disk = Small(tmp_path)
     start = partial(Journal.open, tmp_path, (0,), segment_bytes=MIB, disk=disk)
     journal = start()
@@ -426,7 +431,7 @@ def test_a_journal_starts_where_what_it_holds_has_no_room_twice(tmp_path: Path) 
 
 
 def tear(root: Path) -> None:
-    """Flips a bit in the newest frame, of which nothing says that it was synced."""
+    """Flips a bit in the newest frame, which is not known to be synced."""
     newest = segment.scan(root)[0][-1]
     content = bytearray(newest.file.read_bytes())
     content[newest.offset + segment.FRAME.size] ^= 1
@@ -434,7 +439,7 @@ def tear(root: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_journal_without_room_trusts_no_page_that_a_failed_sync_has_left_in_memory(tmp_path: Path, seed: int) -> None:
+def test_a_journal_on_a_full_disk_distrusts_cached_pages_after_a_failed_sync(tmp_path: Path, seed: int) -> None:
     root, after = tmp_path / "root", tmp_path / "after"
     root.mkdir()
     disk = Small(root)
@@ -457,9 +462,7 @@ def test_a_journal_without_room_trusts_no_page_that_a_failed_sync_has_left_in_me
 
 
 @pytest.mark.parametrize("torn", [False, True])
-def test_a_power_cut_at_any_call_of_a_start_without_room_costs_nothing_that_was_synced(
-    tmp_path: Path, torn: bool
-) -> None:
+def test_a_power_failure_while_opening_on_a_full_disk_loses_no_synced_data(tmp_path: Path, torn: bool) -> None:
     calls, started = 0, False
     while not started:
         root, after = tmp_path / f"root-{calls}", tmp_path / f"after-{calls}"
@@ -485,7 +488,7 @@ def test_a_power_cut_at_any_call_of_a_start_without_room_costs_nothing_that_was_
     assert calls > 20
 
 
-def test_a_call_that_fails_leaves_the_old_identity_or_the_new_one(tmp_path: Path) -> None:
+def test_a_failed_call_leaves_the_old_or_the_new_identity(tmp_path: Path) -> None:
     def story(root: Path, disk: Faulty) -> None:
         identity = Identity(root, disk)
         identity.meet(0, "n2", "a life")
@@ -493,7 +496,7 @@ def test_a_call_that_fails_leaves_the_old_identity_or_the_new_one(tmp_path: Path
 
     for root, disk in each_call(tmp_path, story):
         Identity(root, Disk()).meet(0, "n3", "kept")
-        disk.__init__(root, disk._at, disk._code, lasting=disk._lasting)  # type: ignore[misc]  # it knows the file now
+        disk.__init__(root, disk._at, disk._code, lasting=disk._lasting)  # type: ignore[misc]  # rescans the files
         before = Identity(root, Disk()).incarnation
         try:
             story(root, disk)
@@ -504,7 +507,7 @@ def test_a_call_that_fails_leaves_the_old_identity_or_the_new_one(tmp_path: Path
         assert after.met(0, "n2") in {None, "a life", "another life"}
 
 
-def test_an_identity_that_does_not_check_begins_another_life(tmp_path: Path) -> None:
+def test_a_corrupt_identity_starts_a_new_incarnation(tmp_path: Path) -> None:
     first = Identity(tmp_path)
     content = (tmp_path / "identity").read_bytes()
     for at in range(len(content)):
@@ -515,10 +518,10 @@ def test_an_identity_that_does_not_check_begins_another_life(tmp_path: Path) -> 
         assert Identity(tmp_path).incarnation != first.incarnation
 
 
-# --- a snapshot on its way in ---
+# --- receiving a snapshot ---
 
 
-def test_a_call_that_fails_while_a_snapshot_comes_leaves_the_old_state_or_the_new_one(tmp_path: Path) -> None:
+def test_a_failed_call_while_receiving_a_snapshot_leaves_the_old_or_the_new_state(tmp_path: Path) -> None:
     with Bitcask(tmp_path / "source", segment_bytes=1024, buckets=7) as source:
         for number in range(60):
             source.put(b"key:%d" % number, b"new" * 10)
@@ -544,7 +547,7 @@ def test_a_call_that_fails_while_a_snapshot_comes_leaves_the_old_state_or_the_ne
         with Bitcask(root / "log", segment_bytes=1024, buckets=7) as cask:
             cask.put(b"old", b"1")
             old = contents(cask)
-        disk.__init__(root, disk._at, disk._code, lasting=disk._lasting)  # type: ignore[misc]  # it knows the files now
+        disk.__init__(root, disk._at, disk._code, lasting=disk._lasting)  # type: ignore[misc]  # rescans the files
         try:
             story(root, disk)
         except OSError:
@@ -584,7 +587,7 @@ def make_replica(root: Path, disk: Disk, replicas: tuple[str, ...] = ("n1", "n2"
 
 
 def lay_out(root: Path, damage: str) -> None:
-    """A member's directory whose journal begins behind entry 30, with something wrong."""
+    """Creates a member's directory whose journal starts after entry 30, with the given kind of `damage`."""
     journal = Journal.open(root / "journal", [0], segment_bytes=1 << 16)
     for index in range(2, 60):
         journal.logs[0].add(b"\x01", index, 1)
@@ -612,10 +615,10 @@ def lay_out(root: Path, damage: str) -> None:
 
 
 @pytest.mark.parametrize("damage", ["data", "shard", "journal", "segments"])
-def test_no_call_that_fails_in_a_repair_gives_a_replica_its_vote_back(tmp_path: Path, damage: str) -> None:
+def test_a_failed_call_during_repair_never_restores_the_vote(tmp_path: Path, damage: str) -> None:
     def story(root: Path, disk: Faulty) -> None:
         lay_out(root, damage)
-        disk.__init__(root, disk._at, disk._code, lasting=disk._lasting)  # type: ignore[misc]  # it knows the files now
+        disk.__init__(root, disk._at, disk._code, lasting=disk._lasting)  # type: ignore[misc]  # rescans the files
         replica = make_replica(root, disk)
         assert not replica.group.votes
         replica.close()
@@ -627,9 +630,9 @@ def test_no_call_that_fails_in_a_repair_gives_a_replica_its_vote_back(tmp_path: 
             story(root, disk)
         except OSError:
             begun += 1
-        except Damaged:  # pragma: no cover - a member among others does not refuse
+        except Damaged:  # pragma: no cover - a replica with peers repairs itself
             raise AssertionError("refused") from None
-        for _ in range(2):  # whatever was left: it knows that it lost something, and goes on knowing
+        for _ in range(2):  # the data loss must be remembered across restarts
             replica = make_replica(root, Disk())
             assert not replica.group.votes
             if damage in {"data", "shard"}:

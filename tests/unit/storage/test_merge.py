@@ -1,4 +1,4 @@
-"""What background work reads, writes and removes, and how much of it in one slice."""
+"""The I/O of merges and other maintenance, and the amount of it in one slice."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from tests.unit.storage.test_bitcask import QuickDisk, contents
 
 
 @pytest.fixture(params=["by reading", "by the keydir"])
-def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """How merges find what is in use, where they may choose."""
+def merge_strategy(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Runs the test with each strategy by which a merge finds live records."""
     monkeypatch.setattr(merge, "_KEYS_PER_RECORD", 1 << 60 if request.param == "by the keydir" else -1)
 
 
 class Observed(QuickDisk):
-    """Notes what is made and removed, and how much is read."""
+    """A disk that records created and removed files, and counts reads."""
 
     def __init__(self) -> None:
         self.made: list[str] = []
@@ -44,7 +44,7 @@ class Observed(QuickDisk):
 
 
 def fill(cask: Bitcask, keys: int, count: int) -> None:
-    """Puts of 1,000 bytes to `keys` keys by turns."""
+    """Writes `count` values of about 1,000 bytes to `keys` keys in rotation."""
     for number in range(count):
         cask.put(b"key:%d" % (number % keys), b"%d" % number * 200)
 
@@ -71,7 +71,7 @@ def test_a_file_that_is_mostly_dead_is_merged_without_being_read_and_without_a_h
         assert contents(cask) == before
 
 
-def test_a_file_that_is_in_use_gets_its_hint(tmp_path: Path) -> None:
+def test_a_live_file_gets_a_hint(tmp_path: Path) -> None:
     disk = Observed()
     with Bitcask(tmp_path, segment_bytes=4 << 20, disk=disk) as cask:
         fill(cask, keys=8000, count=8000)
@@ -81,7 +81,7 @@ def test_a_file_that_is_in_use_gets_its_hint(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("keys", [20, 8000])
-def test_the_newest_finished_file_is_left_alone_while_files_fill_up_fast(tmp_path: Path, keys: int) -> None:
+def test_the_newest_sealed_file_is_skipped_under_heavy_write_load(tmp_path: Path, keys: int) -> None:
     disk = Observed()
     with Bitcask(tmp_path, segment_bytes=2 << 20, disk=disk) as cask:
         fill(cask, keys=keys, count=8000)
@@ -112,7 +112,7 @@ def test_merged_files_are_removed_off_the_loop(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("user", ["nobody", "a snapshot", "another name"])
-def test_a_merged_file_is_freed_part_by_part_unless_somebody_uses_it(
+def test_a_merged_file_is_freed_gradually_unless_it_is_in_use(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, user: str
 ) -> None:
     monkeypatch.setattr(merge, "_FREED_BYTES", 1 << 18)
@@ -144,7 +144,7 @@ def test_a_merged_file_is_freed_part_by_part_unless_somebody_uses_it(
 
 
 @pytest.mark.parametrize("every", [4, 100])
-def test_a_slice_of_a_merge_reads_little_however_far_apart_lies_what_is_in_use(tmp_path: Path, every: int) -> None:
+def test_a_merge_slice_reads_little_however_sparse_the_live_records_are(tmp_path: Path, every: int) -> None:
     disk = Observed()
     with Bitcask(tmp_path, segment_bytes=8 << 20, disk=disk) as cask:
         for number in range(9000):
@@ -159,7 +159,7 @@ def test_a_slice_of_a_merge_reads_little_however_far_apart_lies_what_is_in_use(t
         assert len(cask) == 1 + 9000 // every
 
 
-def test_a_slice_of_a_tally_looks_at_few_headers(tmp_path: Path) -> None:
+def test_a_tally_slice_reads_few_headers(tmp_path: Path) -> None:
     disk = Observed()
     with Bitcask(tmp_path, segment_bytes=4 << 20, disk=disk) as cask:
         for number in range(3000):
@@ -190,8 +190,10 @@ def test_a_slice_of_small_records_holds_few_of_them(tmp_path: Path) -> None:
 
 
 class Full(QuickDisk):
-    """While `full`, calls on files of which the names end with `suffix` fail with `code`: to make one, or once more
-    than `room` bytes of one are written."""
+    """While `full` is set, fails with `code` for files whose name ends with `suffix`.
+
+    Writes beyond `room` bytes fail; if `room` is 0, so does creating the file.
+    """
 
     def __init__(self, suffix: str, room: int = 0, code: int = errno.ENOSPC) -> None:
         self._suffix = suffix
@@ -222,8 +224,8 @@ class Full(QuickDisk):
     ("suffix", "room"),
     [(".1.data.tmp", 0), (".1.data.tmp", 50), (".1.data.tmp", 3000), (".1.hint.tmp", 0), (".1.hint.tmp", 50)],
 )
-@pytest.mark.usefixtures("way")
-def test_a_merge_that_finds_no_room_is_undone_and_tried_anew_much_later(
+@pytest.mark.usefixtures("merge_strategy")
+def test_a_merge_that_runs_out_of_space_is_undone_and_retried_later(
     tmp_path: Path, suffix: str, room: int, code: int, large: bool
 ) -> None:
     disk = Full(suffix, room, code)
@@ -236,7 +238,7 @@ def test_a_merge_that_finds_no_room_is_undone_and_tried_anew_much_later(
         assert disk.refusals == 1
         assert contents(cask) == before
         assert not list(tmp_path.glob("*.tmp"))
-        assert all(file.hinted for file in cask.files[:-1])  # other work goes on
+        assert all(file.hinted for file in cask.files[:-1])  # other maintenance continues
         for _ in range(maintenance.NO_ROOM_RUNS - 1):
             keep_up(cask)
         assert disk.refusals == 1
@@ -250,7 +252,7 @@ def test_a_merge_that_finds_no_room_is_undone_and_tried_anew_much_later(
         assert contents(cask) == before
 
 
-def test_a_hint_that_finds_no_room_is_tried_anew_much_later(tmp_path: Path) -> None:
+def test_a_hint_that_runs_out_of_space_is_retried_later(tmp_path: Path) -> None:
     disk = Full(".hint.tmp")
     with Bitcask(tmp_path, segment_bytes=1 << 20, disk=disk) as cask:
         fill(cask, keys=5000, count=5000)
@@ -262,7 +264,7 @@ def test_a_hint_that_finds_no_room_is_tried_anew_much_later(tmp_path: Path) -> N
         assert all(file.hinted for file in cask.files[:-1])
 
 
-def test_who_asks_for_a_merge_does_not_wait_for_room(tmp_path: Path) -> None:
+def test_an_explicit_merge_retries_at_once_after_a_full_disk(tmp_path: Path) -> None:
     disk = Full(".1.data.tmp")
     with Bitcask(tmp_path, segment_bytes=1 << 20, disk=disk) as cask:
         fill(cask, keys=20, count=5000)
@@ -274,7 +276,7 @@ def test_who_asks_for_a_merge_does_not_wait_for_room(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("suffix", [".1.data.tmp", ".1.hint.tmp"])
-def test_another_error_of_the_disk_is_told(tmp_path: Path, suffix: str) -> None:
+def test_other_disk_errors_are_raised(tmp_path: Path, suffix: str) -> None:
     with Bitcask(tmp_path, segment_bytes=1 << 20, disk=Full(suffix, code=errno.EIO)) as cask:
         fill(cask, keys=20, count=5000)
         with pytest.raises(OSError, match="Input/output error"):
@@ -282,7 +284,7 @@ def test_another_error_of_the_disk_is_told(tmp_path: Path, suffix: str) -> None:
 
 
 @pytest.mark.parametrize("suffix", [".data", ".data.tmp", ".hint.tmp"])
-def test_a_sync_that_fails_is_told_even_if_there_is_no_room(tmp_path: Path, suffix: str) -> None:
+def test_a_failed_sync_is_raised_even_with_enospc(tmp_path: Path, suffix: str) -> None:
     class Unsynced(QuickDisk):
         def sync(self, fd: int) -> None:
             if Path(f"/proc/self/fd/{fd}").readlink().name.endswith(suffix):
@@ -297,7 +299,7 @@ def test_a_sync_that_fails_is_told_even_if_there_is_no_room(tmp_path: Path, suff
     cask.close()
 
 
-def test_a_seal_behind_which_the_file_was_not_cut_is_no_damage(tmp_path: Path) -> None:
+def test_a_seal_without_the_following_truncation_is_not_corruption(tmp_path: Path) -> None:
     cask = Bitcask(tmp_path, segment_bytes=4096)
     for number in range(100):
         cask.put(b"%d" % number, bytes(50))
@@ -307,7 +309,7 @@ def test_a_seal_behind_which_the_file_was_not_cut_is_no_damage(tmp_path: Path) -
     sync = next(seal)
     assert sync is not None
     sync()
-    next(seal)  # it is written
+    next(seal)  # writes the seal
     cask.close()
     assert [(one.kind, one.file.name) for one in check(tmp_path)] == [("torn", "000001.0.data")]
     with Bitcask(tmp_path, segment_bytes=4096) as cask:
@@ -317,8 +319,8 @@ def test_a_seal_behind_which_the_file_was_not_cut_is_no_damage(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("large", [False, True])
-@pytest.mark.usefixtures("way")
-def test_a_damaged_record_in_use_ends_a_merge_and_changes_nothing(tmp_path: Path, large: bool) -> None:
+@pytest.mark.usefixtures("merge_strategy")
+def test_a_corrupt_live_record_aborts_a_merge_and_changes_nothing(tmp_path: Path, large: bool) -> None:
     with Bitcask(tmp_path, segment_bytes=4 << 20) as cask:
         cask.put(b"kept", b"1" * (2 << 20 if large else 100))
         fill(cask, keys=20, count=6000)
@@ -327,7 +329,7 @@ def test_a_damaged_record_in_use_ends_a_merge_and_changes_nothing(tmp_path: Path
             file.seek(200)
             file.write(b"x")
         before = {key: cask.get(key) for key in cask if key != b"kept"}
-        with pytest.raises(Damaged, match=r"000001\.0\.data.* not intact"):
+        with pytest.raises(Damaged, match=r"000001\.0\.data.* is corrupt"):
             cask.merge()
         assert {key: cask.get(key) for key in cask if key != b"kept"} == before
         assert path.exists()
@@ -336,9 +338,9 @@ def test_a_damaged_record_in_use_ends_a_merge_and_changes_nothing(tmp_path: Path
 
 @pytest.mark.parametrize("what", ["a record", "a header", "a large record"])
 @pytest.mark.parametrize("merged", [False, True])
-@pytest.mark.usefixtures("way")
-def test_a_damaged_file_is_left_alone_and_all_others_are_kept_up(tmp_path: Path, what: str, merged: bool) -> None:
-    """`merged`: it is chosen for a merge, else it is to get a hint."""
+@pytest.mark.usefixtures("merge_strategy")
+def test_a_corrupt_file_is_skipped_and_the_others_are_maintained(tmp_path: Path, what: str, merged: bool) -> None:
+    """With `merged` the corrupt file is due for a merge, otherwise for a hint."""
     with Bitcask(tmp_path, segment_bytes=1 << 20, disk=QuickDisk()) as cask:
         size = 300_000 if what == "a large record" else 5000
         cask.put(b"kept", b"1" * size)
@@ -364,7 +366,7 @@ def test_a_damaged_file_is_left_alone_and_all_others_are_kept_up(tmp_path: Path,
         assert path.exists()
 
 
-def test_what_is_counted_while_writing_is_what_the_files_hold(tmp_path: Path) -> None:
+def test_counters_kept_while_writing_match_the_files(tmp_path: Path) -> None:
     def counts(cask: Bitcask) -> list[tuple[int, int, int]]:
         return [(file.rows, file.put_bytes, file.tombstone_bytes) for file in cask.files]
 
@@ -381,7 +383,7 @@ def test_what_is_counted_while_writing_is_what_the_files_hold(tmp_path: Path) ->
     assert sum(tombstone_bytes for _, _, tombstone_bytes in written) > 0
     with Bitcask(tmp_path, segment_bytes=4096, merge_dead_ratio=1) as cask:
         assert counts(cask) == written
-        cask.merge()  # nothing is worth it
+        cask.merge()  # no file qualifies for a merge
         assert all(file.hinted for file in cask.files[:-1])
         assert counts(cask) == written
         batch = cask.batch()

@@ -1,4 +1,4 @@
-"""A disk that is nearly full gets back the room of what is dead, and merges leave the reserve alone."""
+"""Reclaiming dead space on a nearly full disk, without using the reserve."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ VALUE = bytes(1000)
 
 
 class Small(QuickDisk):
-    """A disk of `size_bytes`, on which others than the log have `others_bytes`."""
+    """A disk of `size_bytes`, of which other programs use `others_bytes`."""
 
     def __init__(self, size_bytes: int) -> None:
         self.size_bytes = size_bytes
@@ -40,14 +40,14 @@ def reclaim(cask: Bitcask) -> None:
     assert not cask.reclaiming
 
 
-def test_the_active_file_gives_back_what_is_dead_in_it(tmp_path: Path) -> None:
+def test_reclaim_frees_dead_bytes_in_the_active_file(tmp_path: Path) -> None:
     with Bitcask(tmp_path, segment_bytes=SEGMENT) as cask:
         fill(cask, range(800))
         for key in range(0, 800, 4):
             cask.delete(b"%d" % key)
         before, file_bytes = contents(cask), cask.file_bytes
         cask.merge()
-        assert cask.file_bytes == file_bytes, "nothing else gives it back"
+        assert cask.file_bytes == file_bytes, "an ordinary merge does not free it"
         reclaim(cask)
         assert cask.file_bytes < 0.8 * file_bytes
         assert contents(cask) == before
@@ -57,7 +57,7 @@ def test_the_active_file_gives_back_what_is_dead_in_it(tmp_path: Path) -> None:
         assert cask.put(b"more", b"1") is None
 
 
-def test_wholly_goes_on_as_long_as_there_is_something_to_gain(tmp_path: Path) -> None:
+def test_reclaiming_wholly_continues_while_there_is_any_gain(tmp_path: Path) -> None:
     left = []
     for wholly in (False, True):
         with Bitcask(tmp_path / str(wholly), segment_bytes=SEGMENT) as cask:
@@ -74,7 +74,7 @@ def test_wholly_goes_on_as_long_as_there_is_something_to_gain(tmp_path: Path) ->
     assert left[1] < 0.95 * left[0]
 
 
-def test_an_active_file_in_which_little_is_dead_goes_on(tmp_path: Path) -> None:
+def test_an_active_file_with_few_dead_bytes_stays_active(tmp_path: Path) -> None:
     with Bitcask(tmp_path, segment_bytes=SEGMENT) as cask:
         fill(cask, range(800))
         fill(cask, range(30))  # less than a sixteenth of a segment
@@ -87,7 +87,7 @@ def test_an_active_file_in_which_little_is_dead_goes_on(tmp_path: Path) -> None:
         assert len(cask.files) == 2, "it counts what earlier processes have written"
 
 
-def test_the_file_of_a_long_commit_does_not_end_before_it(tmp_path: Path) -> None:
+def test_the_active_file_is_not_ended_during_a_sliced_commit(tmp_path: Path) -> None:
     with Bitcask(tmp_path, segment_bytes=SEGMENT) as cask:
         fill(cask, range(200))
         for key in range(200):
@@ -108,7 +108,7 @@ def test_the_file_of_a_long_commit_does_not_end_before_it(tmp_path: Path) -> Non
         assert contents(cask) == before
 
 
-def test_what_gives_back_most_is_merged_first_and_then_what_is_not_worth_it_otherwise(tmp_path: Path) -> None:
+def test_the_largest_gain_is_merged_first_and_then_smaller_ones(tmp_path: Path) -> None:
     with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=QuickDisk()) as cask:
         fill(cask, range(4000))
         for key in (*range(0, 900, 5), *range(2100, 3000)):
@@ -123,7 +123,7 @@ def test_what_gives_back_most_is_merged_first_and_then_what_is_not_worth_it_othe
         assert given_back[-1] == 0, "there is nothing left"
 
 
-def test_a_merge_for_which_there_is_no_room_beyond_the_reserve_gives_way_to_one_that_fits(tmp_path: Path) -> None:
+def test_a_merge_that_would_use_the_reserve_yields_to_one_that_fits(tmp_path: Path) -> None:
     disk = Small(8 << 20)
     with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=disk) as cask:
         fill(cask, range(4000))
@@ -144,7 +144,7 @@ def test_a_merge_for_which_there_is_no_room_beyond_the_reserve_gives_way_to_one_
         assert contents(cask) == before
 
 
-def test_a_merge_that_comes_to_the_reserve_is_undone_and_tried_anew_much_later(tmp_path: Path) -> None:
+def test_a_merge_that_reaches_the_reserve_is_undone_and_retried_later(tmp_path: Path) -> None:
     disk = Small(8 << 20)
     with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=disk) as cask:
         fill(cask, range(2000))
@@ -158,7 +158,7 @@ def test_a_merge_that_comes_to_the_reserve_is_undone_and_tried_anew_much_later(t
             if task is not None:
                 task()
             if list(tmp_path.glob("*.data.tmp")):
-                disk.others_bytes = disk.size_bytes  # others are faster
+                disk.others_bytes = disk.size_bytes  # another program fills the disk
         assert not list(tmp_path.glob("*.tmp"))
         assert (contents(cask), cask.file_bytes) == (before, file_bytes)
         disk.others_bytes = 0
@@ -171,7 +171,7 @@ def test_a_merge_that_comes_to_the_reserve_is_undone_and_tried_anew_much_later(t
         assert contents(cask) == before
 
 
-def test_files_that_are_wholly_dead_go_also_where_less_than_the_reserve_is_free(tmp_path: Path) -> None:
+def test_entirely_dead_files_are_removed_even_below_the_reserve(tmp_path: Path) -> None:
     disk = Small(8 << 20)
     with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=disk) as cask:
         fill(cask, range(3500))
@@ -183,7 +183,7 @@ def test_files_that_are_wholly_dead_go_also_where_less_than_the_reserve_is_free(
         assert cask.file_bytes < 1000
 
 
-def test_a_hint_leaves_the_reserve_alone(tmp_path: Path) -> None:
+def test_a_hint_does_not_use_the_reserve(tmp_path: Path) -> None:
     disk = Small(8 << 20)
     with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=disk) as cask:
         fill(cask, range(1500))
@@ -217,7 +217,7 @@ def test_a_disk_without_room_for_a_new_file_keeps_the_active_one(tmp_path: Path)
         assert cask.file_bytes < 700_000
 
 
-def test_a_disk_that_does_not_tell_its_room_holds_up_nothing(tmp_path: Path) -> None:
+def test_maintenance_continues_if_free_space_is_unknown(tmp_path: Path) -> None:
     class Silent(QuickDisk):
         def free_bytes(self, directory: Path) -> int:
             raise OSError(errno.EIO, os.strerror(errno.EIO))

@@ -1,4 +1,4 @@
-"""The bytes of records, frames, file heads and hints, one by one."""
+"""The binary formats of records, frames, file headers and hints."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def rows(data: bytes, start: int, end: int) -> list[columns.Row]:
     return [row for records in columns.read_all(data, start, end) for row in records.rows()]
 
 
-def test_every_record_is_told_and_one_that_does_not_fit_refused() -> None:
+def test_records_are_parsed_and_a_truncated_one_is_rejected() -> None:
     parts = [record.encode(1, 0, b"a", b"xy"), record.encode(0, 0, b"bb", b""), record.CLEAR_RECORD]
     data = b"".join(parts)
     assert rows(data, 0, len(data)) == [(1, 0, b"a", 0, 24), (0, 0, b"bb", 24, 23), (255, 0, b"", 47, 21)]
@@ -72,7 +72,7 @@ def test_every_record_is_told_and_one_that_does_not_fit_refused() -> None:
             assert bad.value.offset == max(start for start in (0, 24, 47) if start < cut)
 
 
-def test_records_of_all_sizes_are_told_piece_by_piece_and_the_first_bad_one_is_named(
+def test_records_of_all_sizes_are_parsed_in_chunks_and_the_first_corrupt_one_is_located(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(columns, "PIECE_BYTES", 200)
@@ -103,7 +103,7 @@ def test_records_of_all_sizes_are_told_piece_by_piece_and_the_first_bad_one_is_n
         data[place] = whole[place]
 
 
-def test_a_hint_of_many_records_is_that_of_each_of_them() -> None:
+def test_adding_records_to_a_hint_in_bulk_equals_adding_them_singly() -> None:
     data = b"".join(record.encode(1, 0, b"k%d" % n, b"v" * (n * 977 % 9000)) for n in range(60))
     special = record.encode(0, 0, b"k3", b"") + record.encode(1, 88, b"k4", b"v")
     for wire in (data, data + special, data + record.CLEAR_RECORD + special):
@@ -127,7 +127,7 @@ def test_a_file_head_is_64_bytes_with_its_checksum_last() -> None:
         assert FileHead.decode(data[:at] + bytes([data[at] ^ 4]) + data[at + 1 :]) is None
 
 
-def test_a_frame_head_is_48_bytes_and_holds_at_its_own_place_only() -> None:
+def test_a_frame_header_is_48_bytes_and_valid_only_at_its_own_offset() -> None:
     data = encode_head(1234, 64, 0, 5, 6, 7, 4)
     fields = struct.pack("<5Q", 0, 5, 6, 7, 4)
     assert data == b"RKVB" + struct.pack("<I", crc32(fields, 1234 + 64)) + fields
@@ -147,7 +147,7 @@ def test_seeds_differ_by_salt_ids_and_generation() -> None:
     assert len({head.seed for head in heads}) == 4
 
 
-def test_names_say_ids_and_generation_and_nothing_else_is_a_name() -> None:
+def test_file_names_encode_ids_and_generation_and_other_names_are_rejected() -> None:
     for text, name in [("000012.0", Name(12, 12, 0)), ("000003-000007.2", Name(3, 7, 2)), ("1234567.0", None)]:
         if name is not None:
             assert str(name) == text
@@ -201,7 +201,7 @@ def test_a_sealed_file_ends_with_its_seal_and_the_hint_lists_its_records(tmp_pat
     cask.close()
 
 
-def test_no_hint_with_a_changed_or_missing_byte_is_believed(tmp_path: Path) -> None:
+def test_a_hint_with_a_changed_or_missing_byte_is_rejected(tmp_path: Path) -> None:
     head = FileHead(1, 1, 1, 0, 0)
     file = DataFile.create(tmp_path, head, 0, 1024, Disk())
     made = hint.Hint()

@@ -1,4 +1,6 @@
-"""Opening what a crash, a bad disk or a stranger left: a torn end is cut, damage is refused, nothing wrong is read."""
+"""Recovery after crashes, disk faults and tampering: it truncates a torn tail, refuses corruption, and never returns
+wrong data.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ State = dict[bytes, Record | None]
 
 
 class QuickDisk(Disk):
-    """Does not wait for the disk."""
+    """A disk that skips syncs."""
 
     def sync(self, fd: int) -> None: ...
 
@@ -29,7 +31,7 @@ def contents(cask: Bitcask) -> State:
 
 
 def abandon(cask: Bitcask) -> None:
-    """As if the process had ended."""
+    """Closes the files without syncing, as a process crash would."""
     for file in cask.files:
         file.close()
     os.close(cask._lock_fd)
@@ -40,7 +42,7 @@ def opened(path: Path, segment_bytes: int = 8192) -> Bitcask:
 
 
 def write_log(path: Path, batches: int = 6) -> tuple[dict[int, State], dict[int, int]]:
-    """Some batches of several kinds. Returns the states by index, and where in the file each index ends."""
+    """Writes several kinds of batch. Returns the state at each index, and the file offset at which each ends."""
     cask = opened(path)
     states, ends = {0: contents(cask)}, {0: FILE_HEAD_BYTES}
     for number in range(1, batches + 1):
@@ -58,17 +60,17 @@ def write_log(path: Path, batches: int = 6) -> tuple[dict[int, State], dict[int,
 
 
 @pytest.mark.parametrize("zeros", [False, True], ids=["short", "zero tail"])
-def test_a_log_cut_at_any_byte_is_the_state_after_its_last_whole_batch(tmp_path: Path, zeros: bool) -> None:
+def test_a_log_truncated_at_any_byte_recovers_its_last_complete_batch(tmp_path: Path, zeros: bool) -> None:
     states, ends = write_log(tmp_path / "log")
     file = tmp_path / "log" / "000001.0.data"
     data = file.read_bytes()[: ends[60]]
     for cut in range(len(data) + 1):
         file.write_bytes(data[:cut].ljust(8192 if zeros else 0, b"\0"))
-        # zeros at the end of a frame may be what was there anyway
+        # A frame that ends in zeros is complete even if those bytes were cut.
         whole = [index for index, end in ends.items() if end <= cut or (zeros and not data[cut:end].strip(b"\0"))]
         expected = max(whole, default=0)
         if zeros and cut > 0 and not whole:
-            with pytest.raises(Damaged):  # a head is written and synced before anything else
+            with pytest.raises(Damaged):  # the header is synced before anything else is written
                 opened(tmp_path / "log")
             continue
         cask = opened(tmp_path / "log")
@@ -81,11 +83,11 @@ def test_a_log_cut_at_any_byte_is_the_state_after_its_last_whole_batch(tmp_path:
         cask.close()
 
 
-def test_old_frames_behind_a_cut_never_come_back(tmp_path: Path) -> None:
+def test_old_frames_after_a_truncation_never_reappear(tmp_path: Path) -> None:
     states, ends = write_log(tmp_path)
     file = tmp_path / "000001.0.data"
     data = bytearray(file.read_bytes())
-    data[ends[20] : ends[20] + 8] = bytes(8)  # the frame of index 30 did not arrive, the later ones did
+    data[ends[20] : ends[20] + 8] = bytes(8)  # the frame of index 30 was lost, but later ones were written
     file.write_bytes(data)
     cask = opened(tmp_path)
     assert (cask.applied, contents(cask)) == (20, states[20])
@@ -128,7 +130,7 @@ def test_any_flipped_bit_that_a_later_sync_covers_is_refused(tmp_path: Path) -> 
     cask.close()
 
 
-def test_the_offset_of_damage_is_that_of_the_record(tmp_path: Path) -> None:
+def test_corruption_is_reported_at_the_offset_of_the_record(tmp_path: Path) -> None:
     cask = opened(tmp_path)
     batch = cask.batch()
     batch.put(b"a", b"1")
@@ -149,7 +151,7 @@ def test_the_offset_of_damage_is_that_of_the_record(tmp_path: Path) -> None:
 
 
 def sealed_log(path: Path) -> State:
-    """Three files: two sealed, with hints, and the active one."""
+    """Writes two sealed files with hints and an active file, and returns the state."""
     cask = opened(path, segment_bytes=1024)
     number = 0
     while len(cask.files) < 3:
@@ -164,7 +166,7 @@ def sealed_log(path: Path) -> State:
 
 
 @pytest.mark.parametrize("with_hints", [True, False])
-def test_a_flipped_bit_in_a_sealed_file_is_refused_or_never_answered(tmp_path: Path, with_hints: bool) -> None:
+def test_a_flipped_bit_in_a_sealed_file_is_refused_or_never_returned(tmp_path: Path, with_hints: bool) -> None:
     state = sealed_log(tmp_path)
     if not with_hints:
         for hint in tmp_path.glob("*.hint"):
@@ -189,7 +191,7 @@ def test_a_flipped_bit_in_a_sealed_file_is_refused_or_never_answered(tmp_path: P
                 except Damaged as damaged:
                     refused += damaged.file == file
         else:
-            assert at >= len(data) - FRAME_HEAD_BYTES  # only the seal: nothing is lost, and it is made again
+            assert at >= len(data) - FRAME_HEAD_BYTES  # only the seal is corrupt: no data is lost, and it is rewritten
             assert contents(cask) == state
             healed += 1
         abandon(cask)
@@ -198,7 +200,7 @@ def test_a_flipped_bit_in_a_sealed_file_is_refused_or_never_answered(tmp_path: P
     assert healed <= FRAME_HEAD_BYTES
 
 
-def test_a_changed_hint_is_made_again_from_its_data(tmp_path: Path) -> None:
+def test_a_corrupt_hint_is_rebuilt_from_its_data_file(tmp_path: Path) -> None:
     state = sealed_log(tmp_path)
     hint = tmp_path / "000001.0.hint"
     data = hint.read_bytes()
@@ -248,7 +250,7 @@ def test_a_missing_or_foreign_or_shortened_file_is_refused(tmp_path: Path, hints
 
 
 @pytest.mark.parametrize("persisted", [0, 30, 64])
-def test_a_new_file_that_hardly_arrived_is_cut_with_what_is_behind_it(tmp_path: Path, persisted: int) -> None:
+def test_a_new_file_with_a_torn_header_is_removed(tmp_path: Path, persisted: int) -> None:
     cask = opened(tmp_path, segment_bytes=1024)
     while len(cask.files) < 2:
         before = contents(cask), cask.applied
@@ -266,7 +268,7 @@ def test_a_new_file_that_hardly_arrived_is_cut_with_what_is_behind_it(tmp_path: 
     assert check(tmp_path) == []
 
 
-def test_an_unsynced_end_of_an_older_file_takes_the_newer_ones_with_it(tmp_path: Path) -> None:
+def test_a_torn_tail_in_an_older_file_discards_the_newer_files(tmp_path: Path) -> None:
     cask = opened(tmp_path, segment_bytes=1024)
     states = {0: contents(cask)}
     while len(cask.files) < 4:
@@ -285,7 +287,7 @@ def test_an_unsynced_end_of_an_older_file_takes_the_newer_ones_with_it(tmp_path:
     cask.close()
 
 
-def test_values_that_look_like_frames_are_values(tmp_path: Path) -> None:
+def test_values_that_look_like_frames_are_not_replayed(tmp_path: Path) -> None:
     cask = opened(tmp_path)
     cask.put(b"a", b"1")
     stolen = (tmp_path / "000001.0.data").read_bytes()[FILE_HEAD_BYTES : FILE_HEAD_BYTES + 200]
@@ -300,7 +302,7 @@ def test_values_that_look_like_frames_are_values(tmp_path: Path) -> None:
     cask.close()
 
 
-def test_what_was_not_known_to_be_synced_is_written_again(tmp_path: Path) -> None:
+def test_data_not_known_to_be_synced_is_rewritten(tmp_path: Path) -> None:
     write_log(tmp_path)
     written: list[tuple[int, int]] = []
     synced: list[int] = []
@@ -323,8 +325,8 @@ def test_what_was_not_known_to_be_synced_is_written_again(tmp_path: Path) -> Non
     assert written == []
 
 
-def test_a_seal_is_written_again_if_no_hint_shows_that_it_reached_the_disk(tmp_path: Path) -> None:
-    """The fdatasync behind it may have failed, and then it may be in the page cache alone."""
+def test_a_seal_is_rewritten_unless_a_hint_proves_it_durable(tmp_path: Path) -> None:
+    """The fdatasync after the seal may have failed, leaving the seal only in the page cache."""
     cask = opened(tmp_path, segment_bytes=1024)
     for number in range(40):
         cask.put(b"key:%d" % number, bytes(100))

@@ -1,4 +1,4 @@
-"""The tail of a Bitcask log: what was written lately is read from memory, and is what the files hold."""
+"""The tail cache serves recent writes from memory and always agrees with the files."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,7 +18,7 @@ SIZE = 4096
 
 
 class CountingDisk(Disk):
-    """Knows how often it was read."""
+    """A disk that counts its reads."""
 
     def __init__(self) -> None:
         self.reads = 0
@@ -35,7 +35,7 @@ def disk() -> CountingDisk:
 
 @pytest.fixture
 def cask(tmp_path: Path, disk: CountingDisk) -> Iterator[Bitcask]:
-    """One with a tail of a page, and room for few values in its cache."""
+    """A Bitcask with a one-page tail cache and a small read cache."""
     with Bitcask(tmp_path, buckets=1, segment_bytes=20_000, disk=disk, cache_bytes=3 * SIZE) as cask:
         yield cask
 
@@ -47,14 +47,14 @@ def put(cask: Bitcask, *pairs: tuple[bytes, bytes]) -> None:
 
 
 def reads_of(cask: Bitcask, disk: CountingDisk, key: bytes, value: bytes) -> int:
-    """How often the disk is read for the value of `key`, which nobody has read before."""
+    """Returns the number of disk reads needed to get `key` with an empty read cache."""
     cask.cache.clear()
     before = disk.reads
     assert cask.get_plain(0, key) == value
     return disk.reads - before
 
 
-def test_what_was_written_last_is_read_from_memory(cask: Bitcask, disk: CountingDisk) -> None:
+def test_recent_writes_are_read_from_memory(cask: Bitcask, disk: CountingDisk) -> None:
     put(cask, (b"a", b"1"), (b"b", b"2"))
     batch = cask.batch()
     batch.put(b"c", b"3")
@@ -62,7 +62,7 @@ def test_what_was_written_last_is_read_from_memory(cask: Bitcask, disk: Counting
     assert [reads_of(cask, disk, *pair) for pair in [(b"a", b"1"), (b"b", b"2"), (b"c", b"3")]] == [0, 0, 0]
 
 
-def test_what_was_written_long_ago_is_read_from_the_file(cask: Bitcask, disk: CountingDisk) -> None:
+def test_old_writes_are_read_from_the_file(cask: Bitcask, disk: CountingDisk) -> None:
     put(cask, (b"old", b"1"))
     for number in range(10):
         put(cask, (b"%d" % number, b"x" * 500))
@@ -80,7 +80,7 @@ def test_a_new_file_begins_a_new_tail(cask: Bitcask, disk: CountingDisk) -> None
     assert reads_of(cask, disk, b"new", b"x" * 1000) == 0
 
 
-def test_long_batches_are_passed_over(cask: Bitcask, disk: CountingDisk) -> None:
+def test_large_batches_bypass_the_tail_cache(cask: Bitcask, disk: CountingDisk) -> None:
     put(cask, (b"before", b"1"))
     put(cask, *((b"%d" % number, b"x" * 1000) for number in range(5)))
     assert [reads_of(cask, disk, *pair) for pair in [(b"before", b"1"), (b"4", b"x" * 1000)]] == [1, 1]
@@ -118,7 +118,7 @@ def test_every_read_is_what_was_written(tmp_path_factory: pytest.TempPathFactory
             assert {key: cask.get_plain(0, key) for key in model} == model
 
 
-def test_a_record_over_the_end_of_the_ring_comes_in_part() -> None:
+def test_a_record_that_wraps_around_the_ring_gives_a_short_slice() -> None:
     tail = Tail(SIZE)
     tail.append(3, SIZE - 10, b"a" * 4 + b"b" * 12)
     assert (tail.least, tail.end) == (locate(3, SIZE - 10, 0), locate(4, 0, 0))
