@@ -15,7 +15,7 @@ The keys of database 0 are stored unchanged, so `Db` itself serves as database 0
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, cast
 
 from respkv.keyspace.collection_ops import CollectionOps
@@ -197,6 +197,9 @@ class Database:
 
     def database(self, number: int) -> Db:
         return self._db.database(number)
+
+    def when_applied(self, call: Callable[[], None]) -> None:
+        self._db.when_applied(call)
 
     def flush_all(self) -> None:
         self._db.flush_all()

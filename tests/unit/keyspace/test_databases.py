@@ -13,6 +13,7 @@ import pytest
 import respkv.commands
 from respkv.keyspace.db import Database, Db
 from respkv.keyspace.system import prefix_of
+from respkv.shard.state import script_calls
 
 FORWARDED = [
     name
@@ -21,8 +22,9 @@ FORWARDED = [
 ]
 
 
-def test_a_database_has_every_member_that_commands_use() -> None:
-    sources = [path.read_text() for path in Path(respkv.commands.__file__).parent.rglob("*.py")]
+def test_a_database_has_every_member_that_commands_and_scripts_use() -> None:
+    paths = [*Path(respkv.commands.__file__).parent.rglob("*.py"), Path(script_calls.__file__)]
+    sources = [path.read_text() for path in paths]
     used = {name for source in sources for name in re.findall(r"(?<!keyspace\.)(?:\b|_)db\.([a-z]\w*)", source)}
     database = Database(MagicMock(), 1)
     assert len(used) > 30
