@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
+from respkv.version import REDIS_VERSION as REDIS_VERSION
+from respkv.version import __version__ as __version__
+
 TYPE_CHECKING = False  # a file in the working directory could shadow `typing`; see `respkv.__main__`
 if TYPE_CHECKING:
     from typing import Any
 
     from respkv.embedded import Server as Server
     from respkv.embedded import ServerError as ServerError
-
-__version__ = "0.2.0"
-REDIS_VERSION = "7.4.0"
-"""The Redis version whose commands and options clients can rely on."""
 
 
 def __getattr__(name: str) -> Any:

@@ -10,12 +10,12 @@ from cyclopts import App, CycloptsError, Group, Parameter
 from cyclopts.exceptions import UnusedCliTokensError
 from cyclopts.help import ColumnSpec, DefaultFormatter, DescriptionRenderer, NameRenderer
 
-from respkv import __version__
 from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE, redacted, with_password
 from respkv.cli.words import path_given, refuse
 from respkv.config import Option, options
 from respkv.config.redis import as_text
 from respkv.config.values import Choice
+from respkv.version import __version__
 
 ABOUT = """A sharded, replicated, durable and linearizable server for the Redis protocol.
 

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple, NoReturn, Protocol
 import structlog
 from lupa import lua51
 
-from respkv import REDIS_VERSION, reply_limit
+from respkv import reply_limit
 from respkv.reply import Reply, RespError
 from respkv.scripting import Ended
 from respkv.scripting.binary import BIT, STRUCT, pack_number, unpack_number
@@ -41,6 +41,7 @@ from respkv.scripting.values import (
     words_of,
 )
 from respkv.scripting.watchdog import Watchdog
+from respkv.version import REDIS_VERSION
 
 _ARGUMENTS_MAX: Final = 1_000  # per call into Lua, whose stack holds fewer than 8,000; more are passed in tables
 _RESULTS_MAX: Final = 7_990  # per call from Lua, for the same reason

@@ -11,8 +11,6 @@ import sys
 from pathlib import Path
 from typing import Final
 
-import respkv
-
 _START: Final = (
     "import runpy, sys; sys.path.insert(0, sys.argv.pop(1)); import respkv; sys.path.append(sys.path.pop(0)); "
     "runpy.run_module(sys.argv.pop(1), run_name='__main__', alter_sys=True)"
@@ -21,5 +19,5 @@ _START: Final = (
 
 def command(module: str, *arguments: str) -> list[str]:
     """Returns a command line that runs `module` as `python -m` would."""
-    root = Path(respkv.__file__).parents[1]
+    root = Path(__file__).parents[2]
     return [sys.executable, "-P", "-c", _START, str(root), module, *arguments]

@@ -6,11 +6,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from respkv import REDIS_VERSION, errors
+from respkv import errors
 from respkv.commands.core.table import KeySpec, command
 from respkv.reply import OK, Reply, Verbatim
 from respkv.server.commands.containers import container, declare_help
 from respkv.server.dispatch.call import Call
+from respkv.version import REDIS_VERSION
 
 _RAFT = "respkv replicates each shard by Raft to the nodes that its configuration names (cluster.replicas)"
 _IMPORT = "`respkv import redis://HOST:PORT` copies what another server has, and follows it"

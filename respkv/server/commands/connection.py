@@ -5,7 +5,7 @@ Who they may be is said by ACL (`respkv.server.auth.access`).
 
 from __future__ import annotations
 
-from respkv import REDIS_VERSION, errors
+from respkv import errors
 from respkv.acl.user import DEFAULT
 from respkv.commands.core.args import integer
 from respkv.commands.core.table import command
@@ -14,6 +14,7 @@ from respkv.resp.encoder import encode
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.scope import parse_database
 from respkv.server.session.session import Session
+from respkv.version import REDIS_VERSION
 
 
 @command(

@@ -17,12 +17,12 @@ import time
 from functools import cache
 from typing import Any, Final
 
-from respkv import REDIS_VERSION, __version__
 from respkv.keyspace.system import DATABASES_MAX
 from respkv.server.host.memory import process_memory, usable_bytes
 from respkv.server.metrics.sources import MetricSources
 from respkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL
 from respkv.system.platform import thread_usage
+from respkv.version import REDIS_VERSION, __version__
 
 Fields = dict[str, Any]
 
