@@ -58,7 +58,7 @@ def respkv_client(respkv_server: Server, _respkv_restored: None) -> Iterator[red
 @pytest.fixture
 def _respkv_restored(respkv_server: Server) -> Iterator[None]:
     """Undoes what one test does to the server's process, users and configuration."""
-    from respkv.admin.server_state import preserved
+    from respkv.server_state import preserved
 
     with preserved(respkv_server):
         yield

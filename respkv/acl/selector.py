@@ -11,7 +11,7 @@ from functools import cache
 from typing import Final, NamedTuple
 
 from respkv.acl.catalog import catalog
-from respkv.commands.core.access import Access, channels_of, keys_and_access
+from respkv.commands.access import Access, channels_of, keys_and_access
 from respkv.commands.core.glob import Matcher, matcher, matches
 from respkv.commands.core.table import CATEGORIES, Spec
 from respkv.resp.inline import UnbalancedQuotesError, split_words

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from respkv import errors
 from respkv.acl.selector import SYNTAX, UNKNOWN, RuleError, has_space
 from respkv.acl.user import DEFAULT, InvalidRule, UnmatchedParenthesis, User, merged
-from respkv.fileio.textfile import without_mark
+from respkv.config.textfile import without_mark
 
 _NOTHING_CHANGED = "WARNING: ACL errors detected, no change to the previously active ACL rules was performed"
 

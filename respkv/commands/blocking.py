@@ -1,7 +1,7 @@
 """The blocking list and sorted set commands, such as BLPOP.
 
 These functions never block: they return null if there is no data, and the server does the waiting
-(`respkv.commands.core.waiting`).
+(`respkv.commands.waiting`).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from respkv.commands.containers import lists
 from respkv.commands.containers.lists import is_left
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import KeySpec, command
-from respkv.commands.core.waiting import seconds
+from respkv.commands.waiting import seconds
 from respkv.commands.zsets import sorted_sets
 from respkv.keyspace.db import Db
 from respkv.reply import NULL_ARRAY, Reply

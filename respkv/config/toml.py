@@ -8,7 +8,7 @@ import unicodedata
 from pathlib import Path
 from typing import Any, Final
 
-from respkv.fileio.textfile import without_mark
+from respkv.config.textfile import without_mark
 
 # The Unicode categories of typographic quotes, spaces and invisible characters.
 _CONFUSABLE_CATEGORIES: Final = {"Pi", "Pf", "Ps", "Zs", "Cf"}

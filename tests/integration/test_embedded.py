@@ -248,7 +248,7 @@ def test_fixtures_recover_from_whatever_a_test_does_to_the_server(pytester: pyte
 
         import pytest
 
-        from respkv.admin import server_state
+        from respkv import server_state
 
         LIBRARY = "#!lua name=a\\nredis.register_function('f', function() redis.call('SET', 0, 1) while 1 do end end)"
         OPEN = []

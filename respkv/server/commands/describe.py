@@ -9,8 +9,8 @@ from collections.abc import Callable
 from functools import cache
 
 from respkv import errors
+from respkv.commands.access import keys_and_access
 from respkv.commands.core import describe
-from respkv.commands.core.access import keys_and_access
 from respkv.commands.core.glob import matcher
 from respkv.commands.core.table import Spec, command, spec_keys
 from respkv.reply import Encoded, Reply

@@ -10,7 +10,7 @@ import asyncio
 
 from respkv import errors
 from respkv.cluster.timeofday import wall_ms
-from respkv.commands.core.waiting import Wait
+from respkv.commands.waiting import Wait
 from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.dispatch.call import Call

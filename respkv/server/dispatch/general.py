@@ -16,7 +16,7 @@ import structlog
 from respkv import errors
 from respkv.cluster.slots import slot_of
 from respkv.commands.core.table import COMMANDS, Spec, find, resolve, spec_keys
-from respkv.commands.core.waiting import wait_of
+from respkv.commands.waiting import wait_of
 from respkv.config.live import Live
 from respkv.keyspace.system import check_keys
 from respkv.keyspace.values import InDoubt

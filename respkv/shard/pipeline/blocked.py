@@ -18,7 +18,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from respkv import errors
-from respkv.commands.core.waiting import gives_back
+from respkv.commands.waiting import gives_back
 from respkv.reply import Reply, RespError
 from respkv.shard.pipeline.batcher import Batcher, Caller
 from respkv.shard.protocol.blocking import UNKNOWN, WAITING, Block, Withdraw

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from respkv.commands.core.waiting import wait_of
+from respkv.commands.waiting import wait_of
 from respkv.reply import RespError, Simple
 from respkv.shard.protocol.runs import command_of
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Final
 
-from respkv.commands.core.access import keys_and_access
+from respkv.commands.access import keys_and_access
 from respkv.commands.core.table import COMMANDS, Growth, Spec, resolve, spec_keys
 from respkv.keyspace.system import SystemRecord, prefix_of
 from respkv.reply import RespError

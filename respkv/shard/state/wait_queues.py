@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from respkv import errors
 from respkv.commands.core.table import resolve
-from respkv.commands.core.waiting import for_key, from_now_on, wait_of, without_group
+from respkv.commands.waiting import for_key, from_now_on, wait_of, without_group
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import client_key, prefix_of
 from respkv.keyspace.values import LIST, SORTED_SET, STREAM

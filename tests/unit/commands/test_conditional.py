@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from respkv.commands.core.access import keys_and_access
+from respkv.commands.access import keys_and_access
 from respkv.commands.core.table import resolve
 from respkv.keyspace.events import GENERIC, STRING, Observer
 from respkv.reply import OK, Decimal, RespError

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from respkv.commands.core.access import keys_and_access
+from respkv.commands.access import keys_and_access
 from respkv.commands.core.table import COMMANDS, spec_keys
 from respkv.commands.zsets import geohash
 from respkv.commands.zsets.geohash import LATITUDE_MAX, Box, Circle, Point

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 import respkv.commands  # noqa: F401  (fills the table)
+from respkv.commands.access import keys_and_access
 from respkv.commands.core import describe, table
-from respkv.commands.core.access import keys_and_access
 from respkv.commands.core.table import COMMANDS, KeySpec, command, counted_keys, find, resolve, spec_keys
 from respkv.reply import OrderedSet, RespError, Simple
 from respkv.resp.encoder import encode
