@@ -1,7 +1,7 @@
-"""`python -m tests.bench`: starts respkv and its peers, loads them, prints a table of rates and ratios.
+"""`python -m tests.bench` starts respkv and the servers it is compared with, and prints throughput and ratios.
 
-Run it from the top of the repository. Progress goes to stderr, the table to stdout. Exits with 1 when a row could not
-be measured; a missed goal is only shown. Other measurements become subcommands: a function under `@app.command`.
+Run it from the repository root. Progress goes to stderr and the table to stdout. The exit status is 1 if a row could
+not be measured; a missed goal is only reported. To add a measurement, define a subcommand with `@app.command`.
 """
 
 import json

@@ -1,7 +1,7 @@
-"""Large collections: their memory beside redis-server's, what commands cost at that size, who waits when one goes.
+"""Benchmarks large collections: memory compared with redis-server, command cost, and client stalls on deletion.
 
-One node, one shard, `appendfsync no`. Items are named in no order. A command's cost is the processor time of the node;
-beside it stands that on a collection with `SMALL` items, as it should be about the same.
+Uses one node, one shard and `appendfsync no`. Item names are unordered. The cost of a command is the node's CPU time.
+It is shown next to the cost on a collection of `SMALL` items, which should be about the same.
 """
 
 from __future__ import annotations

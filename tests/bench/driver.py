@@ -1,8 +1,8 @@
-"""The load generator as a Python call: compiles load.c, runs it, and gives its figures as a `Sample`.
+"""Python wrapper for the load generator: compiles load.c, runs it and returns its results as a `Sample`.
 
-Without a C compiler redis-benchmark stands in. It can send neither a WAIT behind each batch nor each key once, so those
-cells are left out; it counts no misses, and it does not stop by time, so a short run first tells how many requests to
-ask for.
+Without a C compiler, redis-benchmark is the fallback. It can neither send a WAIT after each batch nor use each key
+exactly once, so those cells are skipped. It does not count misses, and it has no time limit, so a short calibration run
+determines the number of requests.
 """
 
 import csv

@@ -1,8 +1,8 @@
-"""What one very large value costs: SET and GET of it through every node of a cluster, and what everybody else notices.
+"""Benchmarks SET and GET of one very large value through every node, and the impact on other clients.
 
-Three nodes, three shards, one led on each node; all settings as they are by default. While a value is written through
-one node and read through all, a client of each shard writes small values at every node and each node is PINGed: their
-longest pauses are measured, as is the memory of each process, and whether any shard has changed its leader.
+Uses three nodes with default settings and three shards, one led by each node. While the value is written through one
+node and read through all, every node receives PINGs and small writes for each shard. The benchmark reports their
+longest stalls, the memory of each process, and whether any shard changed its leader.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a figure must be read with: the machine, the disk, and whether its fdatasync is real."""
+"""Describes the benchmark environment: the machine, the disk, and whether fdatasync really flushes."""
 
 import os
 import platform

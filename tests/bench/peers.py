@@ -1,7 +1,7 @@
-"""The systems that are compared: redis-server alone and replicated, respkv on one node and on three.
+"""The systems under comparison: standalone and replicated redis-server, and respkv with one and three nodes.
 
-Each `start_*` is a context manager on an empty directory: inside it the servers run and are ready, and it gives the
-`Target` that the load goes to. What is assumed of respkv's command line stands in its two `start_*` and nowhere else.
+Each `start_*` is a context manager that takes an empty directory, waits until the servers are ready and yields the
+`Target` for the load. Only the two `start_*` functions for respkv depend on its command line.
 """
 
 import shutil

@@ -1,4 +1,4 @@
-"""What can be measured: commands under load, the systems that they are sent to, and the goals for SET and GET."""
+"""The benchmark plan: the workloads, the systems they run against, and the goals for SET and GET."""
 
 import re
 from collections.abc import Callable, Sequence

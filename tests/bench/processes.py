@@ -1,6 +1,6 @@
-"""Server processes of the benchmark: start, wait until ready, stop; and the processor time that they use.
+"""Starts and stops the benchmark's server processes, waits for readiness and measures their CPU time.
 
-A server runs in a session of its own, so that Ctrl-C reaches the harness alone, which stops the servers in order.
+Each server runs in its own session, so Ctrl-C reaches only the harness, which then shuts the servers down cleanly.
 """
 
 import os

@@ -1,9 +1,9 @@
-"""How it is measured, in which order, and how the ratios come about.
+"""Schedules the measurements and computes the ratios.
 
-A turn starts some rows (one, or several side by side), sets the keys, and measures the rows in one or more rounds. A
-round goes through the cells, and in each through the rows; nobody else is under load meanwhile. Every second round goes
-back through the rows, so that a machine that slows down or speeds up does so for all. A ratio is taken within each
-round; the median of those is reported.
+A turn starts one or more rows (systems), loads the keys, and measures the rows in one or more rounds. A round visits
+every cell (workload) and, within a cell, every row; only one row is under load at a time. Every second round visits the
+rows in reverse, so that drift in machine speed affects all of them equally. Ratios are computed per round, and their
+median is reported.
 """
 
 import os

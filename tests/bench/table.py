@@ -1,4 +1,4 @@
-"""The results as tables for people and one JSON object for programs."""
+"""Formats benchmark results as human-readable tables and as one JSON object."""
 
 from collections.abc import Sequence
 from dataclasses import asdict

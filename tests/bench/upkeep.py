@@ -1,6 +1,7 @@
-"""What upkeep costs clients: PING while a node merges, memory per key, the time a restart takes.
+"""Benchmarks maintenance costs: PING latency during a merge, memory per key, and restart time.
 
-One node, three shards, `appendfsync no` (nothing here waits for the disk on purpose). It is loaded over its socket.
+Uses one node, three shards and `appendfsync no`, so that nothing deliberately waits for the disk. The data is loaded
+through the client port.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""One command on its own connection, for the harness's questions to servers; the load itself comes from load.c.
+"""A minimal client for the harness's control commands, one connection per command. The load comes from load.c.
 
-It gives scalars only: an aggregate reply comes back as hiredis built it.
+Only scalar replies are converted; an aggregate reply is returned as hiredis built it.
 """
 
 import socket

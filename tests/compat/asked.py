@@ -1,4 +1,4 @@
-"""What the comparisons with Redis ask: strategies for commands, right and wrong ones."""
+"""Hypothesis strategies that generate valid and invalid commands for the differential tests against Redis."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What scripts and functions are asked in `test_scripts`: one script or one command on a line, `␤` for a line feed.
+"""Script and function cases for `test_scripts`: one script or command per line, with `␤` for a line feed.
 
-A line that begins with `$` is a whole command, its words separated by ` | `; any other is the script of an EVAL.
+A line that starts with `$` is a complete command with arguments separated by ` | `. Any other line is an EVAL script.
 """
 
 from __future__ import annotations

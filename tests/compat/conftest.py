@@ -1,4 +1,4 @@
-"""Servers that the compatibility tests share: nobody kills them, each test cleans up what is in them."""
+"""Server fixtures shared by the compatibility tests. Tests must not kill them, and must clean up their own data."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""Histories: random commands on few keys of every type, from a seed, and a shard's replicas that carry them out while
-everything goes wrong that may go wrong in one process.
+"""Generates seeded random histories on a few keys of every type, and runs them on in-process replicas with faults.
 
-A history is a list of steps, each of some commands that are sent at once. What expires does so between two steps.
+A history is a list of steps, and a step is a batch of commands sent together. Keys expire only between steps.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Real servers to import from, and `respkv import` as a process."""
+"""Runs real source servers for the import tests, and `respkv import` as a subprocess."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The two sides of a comparison: a server behind a socket, or respkv's command functions alone; and what must be equal.
+"""Targets of the differential tests: a server on a socket, or respkv's command functions called directly.
 
-What may differ is said in one place, `comparable`: the order of keys, what is random, and times to live within the
-moments that pass between the two sides.
+`comparable` defines all permitted differences: key order, random results, and TTLs that differ by the time elapsed
+between the two targets.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Users of a cluster: a change on one node is one on all, also on nodes that were down, or hold nothing of shard 0."""
+"""ACL changes on one node reach every node, including nodes that were down or have no replica of shard 0."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def log_in(node: NodeProcess, user: str, password: str) -> redis.Redis:
     return client
 
 
-def test_a_change_is_enforced_on_every_node_when_it_is_answered(cluster: TestCluster) -> None:
+def test_an_acl_change_is_enforced_on_every_node_once_acknowledged(cluster: TestCluster) -> None:
     for number, node in enumerate(cluster.nodes):
         node.call("ACL", "SETUSER", "alice", "reset", "on", f">secret{number}", "+@read", "+ping", f"~{number}:*")
         for other in cluster.nodes:
@@ -50,7 +50,7 @@ def test_a_change_is_enforced_on_every_node_when_it_is_answered(cluster: TestClu
     assert len({tuple(users(node)) for node in cluster.nodes}) == 1
 
 
-def test_changes_at_the_same_time_on_different_nodes_are_all_made(cluster: TestCluster) -> None:
+def test_concurrent_acl_changes_on_different_nodes_are_all_applied(cluster: TestCluster) -> None:
     clients = [node.client() for node in cluster.nodes]
     pipes = [client.pipeline(transaction=False) for client in clients]
     for number, pipe in enumerate(pipes):
@@ -68,7 +68,7 @@ def test_changes_at_the_same_time_on_different_nodes_are_all_made(cluster: TestC
     assert not names & set(cluster.nodes[0].call("ACL", "USERS"))
 
 
-def test_a_deleted_user_is_thrown_out_of_every_node(cluster: TestCluster) -> None:
+def test_a_deleted_user_is_disconnected_from_every_node(cluster: TestCluster) -> None:
     cluster.nodes[0].call("ACL", "SETUSER", "bob", "on", "nopass", "+@all", "~*")
     connections = [log_in(node, "bob", "x").connection_pool.get_connection() for node in cluster.nodes]
     assert cluster.nodes[1].call("ACL", "DELUSER", "bob") == 1
@@ -77,7 +77,7 @@ def test_a_deleted_user_is_thrown_out_of_every_node(cluster: TestCluster) -> Non
             connection.read_response()
 
 
-def test_a_node_that_was_down_learns_what_has_changed(cluster: TestCluster) -> None:
+def test_a_node_that_was_down_catches_up_on_acl_changes(cluster: TestCluster) -> None:
     for node in (without_shard_0(cluster), cluster.followers(0)[0]):
         node.stop()
         other = cluster.running[0]
@@ -89,7 +89,7 @@ def test_a_node_that_was_down_learns_what_has_changed(cluster: TestCluster) -> N
         cluster.wait_settled()
 
 
-def test_a_node_that_is_cut_off_keeps_to_what_it_knows(cluster: TestCluster) -> None:
+def test_a_partitioned_node_enforces_its_last_known_users(cluster: TestCluster) -> None:
     """Above all it does not let anybody in whom the cluster has shut out."""
     node = without_shard_0(cluster)
     cluster.nodes[0].call("ACL", "SETUSER", "dave", "on", ">dave", "+@all", "~*")
@@ -113,7 +113,7 @@ def test_a_node_that_is_cut_off_keeps_to_what_it_knows(cluster: TestCluster) -> 
         cluster.wait_ready(START_S)
 
 
-def test_the_record_is_no_key_and_survives_flushall_and_restarts(cluster: TestCluster) -> None:
+def test_the_acl_record_is_hidden_and_survives_flushall_and_restarts(cluster: TestCluster) -> None:
     node = cluster.nodes[0]
     node.call("ACL", "SETUSER", "erin", "on", ">erin")
     node.call("SET", "k", "v")
@@ -129,7 +129,7 @@ def test_the_record_is_no_key_and_survives_flushall_and_restarts(cluster: TestCl
     assert all(b"erin" in other.call("ACL", "USERS") for other in cluster.nodes)
 
 
-def test_a_replica_that_lost_everything_lets_nobody_in_before_it_knows(cluster: TestCluster) -> None:
+def test_a_wiped_replica_admits_no_client_until_it_has_the_users(cluster: TestCluster) -> None:
     """Its configuration alone would let anybody in."""
     node = cluster.followers(0)[0]
     others = [other for other in cluster.nodes if other is not node]
@@ -154,7 +154,7 @@ def test_a_replica_that_lost_everything_lets_nobody_in_before_it_knows(cluster: 
     log_in(node, "frank", "frank")
 
 
-def test_nodes_without_the_record_keep_a_copy_that_others_cannot_read(cluster: TestCluster) -> None:
+def test_nodes_without_shard_0_keep_a_private_copy_of_the_users(cluster: TestCluster) -> None:
     cluster.nodes[0].call("ACL", "SETUSER", "grace")
     kept = [node.directory / "users" for node in cluster.nodes if (node.directory / "users").exists()]
     assert kept == [without_shard_0(cluster).directory / "users"]

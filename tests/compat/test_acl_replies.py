@@ -1,4 +1,4 @@
-"""Rules about users against a real redis-server: the same errors, the same description, the same verdicts.
+"""Compares ACL rules with a real redis-server: errors, user descriptions and permission checks.
 
 Skipped where `redis-server` is not in PATH.
 """
@@ -76,7 +76,7 @@ def described(line: bytes) -> list[list[bytes]]:
     return found
 
 
-def test_commands_have_the_categories_of_redis(theirs: Wire) -> None:
+def test_command_categories_match_redis(theirs: Wire) -> None:
     found: dict[str, set[str]] = {}
 
     def note(entries: object) -> None:
@@ -123,12 +123,12 @@ def same(theirs: Wire, steps: list[list[str]]) -> Users:
 @example([["+client", "+select"]])  # respkv has subcommands that Redis 7.0 has not
 @example([["+@all", "-@dangerous", "+keys"], ["-keys", "-@all", "+@read", "-get", "+config|get", "-config"]])
 @example([["on", ">a", ">b", "#" + "b" * 64], ["<a", "!" + "b" * 64, "<zzz"], ["nopass"], [">c", "resetpass"]])
-def test_rules_make_the_same_users(theirs: Wire, steps: list[list[str]]) -> None:
+def test_acl_rules_produce_the_same_users_as_in_redis(theirs: Wire, steps: list[list[str]]) -> None:
     same(theirs, steps)
 
 
 @pytest.mark.parametrize("category", CATEGORIES)
-def test_a_category_is_described_as_itself(theirs: Wire, category: str) -> None:
+def test_a_category_rule_is_described_by_its_category_name(theirs: Wire, category: str) -> None:
     users = same(theirs, [["reset", "+@all", f"-@{category}"]])
     assert users[b"u"].selectors[0].describe_commands() == b"+@all -@" + category.encode()
     users = same(theirs, [["reset", f"+@{category}"]])
@@ -158,7 +158,7 @@ def verdict(users: Users, args: list[bytes]) -> str:
 @example(["+@all", "&a", "&x:*", "~a"])
 @example(["+@pubsub", "&a*", "&abc", "(+publish allchannels)"])
 @example(["+@read", "-mget", "+select|0", "+debug|object", "allkeys"])
-def test_users_may_do_the_same(theirs: Wire, rules: list[str]) -> None:
+def test_permission_checks_match_redis(theirs: Wire, rules: list[str]) -> None:
     users, outcome = ours_after(Users({b"default": default_user()}), rules)
     theirs("ACL DELUSER u")
     theirs([b"ACL", b"SETUSER", b"u", *(rule.encode() for rule in rules)])
@@ -180,7 +180,7 @@ def test_users_may_do_the_same(theirs: Wire, rules: list[str]) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "\n\n", "user a on\nuser b", "user a on >x ~* (+get ~a)\n\n  user default off  "])
-def test_text_and_back(text: str) -> None:
+def test_users_round_trip_through_the_acl_file_format(text: str) -> None:
     users = Users.from_text(text.encode(), "file", default_user())
     again = Users.from_text(users.to_text(), "file", default_user())
     assert again.lines() == users.lines()

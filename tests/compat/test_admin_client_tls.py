@@ -1,4 +1,4 @@
-"""Tests TLS in the CLI's client with certificates created by the `openssl` program."""
+"""Tests TLS in the CLI's client with typical self-made certificates."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clients that send nonsense, too much, or never read: they get Redis's words, and nobody else notices."""
+"""Clients that send malformed or oversized input, or never read, get Redis's errors and do not affect others."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def ping(node: NodeProcess) -> None:
 
 @needs_redis
 @pytest.mark.parametrize("frame", BAD_FRAMES, ids=lambda frame: repr(frame[:30])[2:-1])
-def test_bad_frames_get_the_words_of_redis(single: NodeProcess, redis_port: int, frame: bytes) -> None:
+def test_malformed_frames_get_the_same_errors_as_in_redis(single: NodeProcess, redis_port: int, frame: bytes) -> None:
     theirs = until_closed(redis_port, GOOD + frame)
     assert until_closed(single.port, GOOD + frame) == theirs
     assert until_closed(single.cluster_port, GOOD + frame) == theirs
@@ -88,7 +88,9 @@ def test_bad_frames_get_the_words_of_redis(single: NodeProcess, redis_port: int,
 
 @needs_redis
 @pytest.mark.parametrize("line", [b"x" * 70_000, b"*" + b"1" * 70_000], ids=["inline", "header"])
-def test_a_line_without_end_is_cut_off_in_the_words_of_redis(single: NodeProcess, redis_port: int, line: bytes) -> None:
+def test_an_unterminated_line_is_rejected_with_the_redis_error(
+    single: NodeProcess, redis_port: int, line: bytes
+) -> None:
     assert until_closed(single.port, line, b"") == until_closed(redis_port, line, b"") != b""
     ping(single)
 
@@ -116,7 +118,7 @@ def test_commands_have_at_most_1048576_arguments(single: NodeProcess, frame: byt
         b"QUIT\r\nPING\r\n",
     ],
 )
-def test_inline_commands_as_in_redis(single: NodeProcess, redis_port: int, lines: bytes) -> None:
+def test_inline_commands_match_redis(single: NodeProcess, redis_port: int, lines: bytes) -> None:
     assert until_closed(single.port, lines) == until_closed(redis_port, lines)
 
 
@@ -141,7 +143,7 @@ def test_random_bytes_break_only_their_own_connection(single: NodeProcess) -> No
         wait_until(lambda: len(bystander.client_list()) < 10, "the connections are gone")
 
 
-def test_a_command_in_single_bytes_is_a_command(single: NodeProcess) -> None:
+def test_a_command_sent_byte_by_byte_is_parsed(single: NodeProcess) -> None:
     with single.connect() as raw:
         raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         for byte in b"*3\r\n$3\r\nSET\r\n$3\r\nkey\r\n$5\r\na\r\nbc\r\n*2\r\n$3\r\nGET\r\n$3\r\nkey\r\n":
@@ -149,7 +151,7 @@ def test_a_command_in_single_bytes_is_a_command(single: NodeProcess) -> None:
         assert read_exactly(raw, 16) == b"+OK\r\n$5\r\na\r\nbc\r\n"
 
 
-def test_huge_promises_take_no_memory(single: NodeProcess) -> None:
+def test_huge_declared_lengths_allocate_no_memory(single: NodeProcess) -> None:
     before = single.memory_bytes()
     with ExitStack() as stack:
         for _ in range(50):
@@ -189,7 +191,7 @@ def many_files(count: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def test_almost_10000_idle_clients_cost_little_and_slow_nobody(single: NodeProcess) -> None:
+def test_almost_10000_idle_clients_use_little_memory_and_delay_no_other_client(single: NodeProcess) -> None:
     count = 9900
     with many_files(count + 500), ExitStack() as stack, single.client() as client:
         client.ping()
@@ -211,9 +213,7 @@ def test_almost_10000_idle_clients_cost_little_and_slow_nobody(single: NodeProce
     [(b"GET key\r\n", 100_000, 1000), (b"GET key\r\n", 500, 4 << 20), (b"INCR count\r\n", 100_000, 0)],
     ids=["100,000 reads", "500 reads of 4 MB", "100,000 writes"],
 )
-def test_replies_that_nobody_reads_take_bounded_memory(
-    single: NodeProcess, command: bytes, count: int, value_bytes: int
-) -> None:
+def test_unread_replies_use_bounded_memory(single: NodeProcess, command: bytes, count: int, value_bytes: int) -> None:
     """The server stops reading such a client; the others are served meanwhile, and it gets everything in the end."""
     with single.client() as client, single.connect() as raw:
         client.set("key", b"v" * value_bytes)
@@ -267,7 +267,7 @@ def test_a_client_over_its_output_limit_is_closed_and_logged(single: NodeProcess
     ],
     ids=["a value", "an array", "a long key", "a line"],
 )
-def test_clients_that_trickle_half_commands_hold_nobody_up(
+def test_clients_that_trickle_partial_commands_block_no_other_client(
     single: NodeProcess, count: int, start: bytes, piece: bytes
 ) -> None:
     with many_files(count + 500), ExitStack() as stack, single.client() as client:
@@ -315,7 +315,7 @@ def drain(raw: socket.socket, left: bytes, command: bytes, count: int, value_byt
     return count
 
 
-def test_a_client_that_closes_its_side_gets_all_replies(single: NodeProcess) -> None:
+def test_a_client_that_half_closes_gets_all_replies(single: NodeProcess) -> None:
     last_replies = {b"INCR half\r\n": b":20000\r\n", b"SET half 1\r\n": b"+OK\r\n", b"PING\r\n": b"+PONG\r\n"}
     for command, reply in last_replies.items():
         with single.connect() as raw:
@@ -329,7 +329,7 @@ def test_a_client_that_closes_its_side_gets_all_replies(single: NodeProcess) -> 
         single.call("DEL", "half")
 
 
-def test_clients_that_vanish_in_the_middle_of_commands_leave_nothing(single: NodeProcess) -> None:
+def test_disconnects_in_the_middle_of_a_command_leak_nothing(single: NodeProcess) -> None:
     for _ in range(100):
         with single.connect() as raw:
             raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")  # closes with RST
@@ -353,7 +353,7 @@ def setting(node: NodeProcess, name: str, value: Any, before: Any) -> Iterator[N
             admin.config_set(name, before)
 
 
-def test_more_clients_than_allowed_are_told_and_closed(single: NodeProcess) -> None:
+def test_clients_over_maxclients_get_an_error_and_are_disconnected(single: NodeProcess) -> None:
     with single.client() as client:
         client.ping()
         wait_until(lambda: len(client.client_list()) == 1, "no other client is left")
@@ -385,9 +385,7 @@ def test_more_clients_than_allowed_are_told_and_closed(single: NodeProcess) -> N
         b"*1\r\n$4\r\nPING\r\n" * 50,
     ],
 )
-def test_without_the_password_little_is_possible_in_the_words_of_redis(
-    single: NodeProcess, redis_port: int, data: bytes
-) -> None:
+def test_unauthenticated_clients_are_restricted_as_in_redis(single: NodeProcess, redis_port: int, data: bytes) -> None:
     with socket.create_connection(("127.0.0.1", redis_port), 5) as theirs:
         theirs.sendall(b"CONFIG SET requirepass secret\r\n")
         assert theirs.recv(100) == b"+OK\r\n"
@@ -424,7 +422,7 @@ def test_a_full_disk_refuses_writes_and_serves_reads(cluster: TestCluster) -> No
 # --- the port of the other nodes ---
 
 
-def test_garbage_on_the_peer_port_is_cut_off_unanswered(cluster: TestCluster) -> None:
+def test_garbage_on_the_peer_port_is_disconnected_without_a_reply(cluster: TestCluster) -> None:
     node = cluster.nodes[1]
     for noise in (b"PING\r\n" * 10, b"\xff" * 5000, b"GET / HTTP/1.1\r\n\r\n", b"RKV2" + b"x" * 64):
         with socket.create_connection(("127.0.0.1", node.peer_port), 5) as raw:
@@ -469,7 +467,7 @@ def test_random_bytes_on_every_port_break_only_their_own_connection(cluster: Tes
     assert all(other.info()["peers_connected"] == "2" for other in cluster.nodes)
 
 
-def test_a_node_that_sends_garbage_loses_its_link_and_stops_nobody(cluster: TestCluster) -> None:
+def test_a_peer_that_sends_garbage_is_disconnected_and_stops_no_node(cluster: TestCluster) -> None:
     """It knows the secret and its messages check, but no node in order says them: the link ends with one log line."""
     node = cluster.nodes[1]
     garbage: list[Any] = [
@@ -543,7 +541,7 @@ def flooded(nodes: Sequence[NodeProcess], count: int) -> Iterator[None]:
             raw.close()
 
 
-def test_a_flood_of_half_open_handshakes_keeps_no_node_out(cluster: TestCluster) -> None:
+def test_a_flood_of_half_open_handshakes_does_not_keep_a_peer_from_connecting(cluster: TestCluster) -> None:
     """A node that restarts still finds its peers while strangers occupy the peer ports of the others."""
     victim, *others = cluster.nodes  # it is the first node that dials the others
     with flooded(others, 250):
@@ -555,7 +553,7 @@ def test_a_flood_of_half_open_handshakes_keeps_no_node_out(cluster: TestCluster)
     cluster.wait_home()
 
 
-def test_thousands_of_half_open_handshakes_take_bounded_memory_and_no_lead(cluster: TestCluster) -> None:
+def test_half_open_handshakes_use_bounded_memory_and_cause_no_election(cluster: TestCluster) -> None:
     """They come faster than they time out: few are kept, the links stay, nobody is elected, clients are served."""
     node = cluster.nodes[1]
     before, terms = node.memory_bytes(), {shard: fields["term"] for shard, fields in node.shards().items()}

@@ -1,4 +1,4 @@
-"""Clients as they are: redis-py in all its forms, against every node."""
+"""Tests unmodified redis-py clients (synchronous, asyncio and cluster) against every node."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def client(request: pytest.FixtureRequest, node: NodeProcess) -> Iterator[redis.
 # --- one client ---
 
 
-def test_strings_on_every_node_in_both_protocols(client: redis.Redis) -> None:
+def test_string_commands_work_on_every_node_in_both_protocols(client: redis.Redis) -> None:
     assert client.set("key", "value") is True
     assert client.get("key") == b"value"
     assert client.get("absent") is None
@@ -68,12 +68,12 @@ def test_set_options(client: redis.Redis) -> None:
     assert client.ttl("absent") == -2
 
 
-def test_a_node_refuses_a_command_before_redis_py_would_repeat_it() -> None:
+def test_the_cluster_timeout_is_shorter_than_the_redis_py_socket_timeout() -> None:
     patience_s = redis.Redis().connection_pool.connection_kwargs["socket_timeout"]  # None: for ever, before version 8
     assert patience_s is None or load(environ={}).cluster_timeout_ms / 1000 <= patience_s - 0.5
 
 
-def test_commands_of_several_keys_span_shards(client: redis.Redis) -> None:
+def test_multi_key_commands_span_shards(client: redis.Redis) -> None:
     values = {f"key:{number}".encode(): b"%d" % number for number in range(100)}
     keys = list(values)
     assert client.mset(values) is True
@@ -92,7 +92,7 @@ def test_commands_of_several_keys_span_shards(client: redis.Redis) -> None:
     assert client.randomkey() is None
 
 
-def test_scan_finds_every_key_while_others_come_and_go(client: redis.Redis) -> None:
+def test_scan_returns_every_stable_key_during_concurrent_writes(client: redis.Redis) -> None:
     keys = {f"stay:{number}".encode() for number in range(1000)}
     client.mset(dict.fromkeys(keys, b""))
     found: list[bytes] = []
@@ -111,7 +111,7 @@ def test_scan_finds_every_key_while_others_come_and_go(client: redis.Redis) -> N
     assert set(client.scan_iter(_type="string", match="stay:9*")) == {key for key in keys if key.startswith(b"stay:9")}
 
 
-def test_a_scan_may_go_on_at_another_node(cluster: TestCluster) -> None:
+def test_a_scan_can_continue_on_another_node(cluster: TestCluster) -> None:
     keys = {f"key:{number}".encode() for number in range(500)}
     clients = [node.client() for node in cluster.nodes]
     clients[0].mset(dict.fromkeys(keys, b""))
@@ -126,7 +126,7 @@ def test_a_scan_may_go_on_at_another_node(cluster: TestCluster) -> None:
         client.close()
 
 
-def test_pipelines_answer_in_order_and_read_their_own_writes(client: redis.Redis) -> None:
+def test_pipelines_reply_in_order_and_read_their_own_writes(client: redis.Redis) -> None:
     pipeline = client.pipeline(transaction=False)
     expected: list[object] = []
     for number in range(300):
@@ -137,7 +137,7 @@ def test_pipelines_answer_in_order_and_read_their_own_writes(client: redis.Redis
     assert pipeline.execute() == expected
 
 
-def test_gets_are_answered_and_counted_alike_wherever_their_keys_are_and_whatever_is_before_them(
+def test_gets_are_answered_and_counted_the_same_on_every_path(
     cluster: TestCluster,
 ) -> None:
     """Led here or elsewhere, behind a SET of the same pipeline or not, of another type, absent."""
@@ -162,7 +162,7 @@ def test_gets_are_answered_and_counted_alike_wherever_their_keys_are_and_whateve
         assert b"get" in [bytes(word) for word in found if isinstance(word, bytes)]
 
 
-def test_a_pipeline_goes_on_behind_a_refused_command(client: redis.Redis) -> None:
+def test_a_pipeline_continues_after_a_rejected_command(client: redis.Redis) -> None:
     pipeline = client.pipeline(transaction=False)
     pipeline.set("key", "text").incr("key").execute_command("NOSUCH", "x").execute_command("GET").get("key")
     pipeline.execute_command("MSETNX", "a", "1", "b", "2").get("key")
@@ -173,7 +173,7 @@ def test_a_pipeline_goes_on_behind_a_refused_command(client: redis.Redis) -> Non
 
 
 @pytest.mark.parametrize("size", [0, 1, 64 << 10, 5 << 20, 64 << 20])
-def test_values_of_any_size_on_every_node(cluster: TestCluster, size: int) -> None:
+def test_values_of_any_size_round_trip_on_every_node(cluster: TestCluster, size: int) -> None:
     value = os.urandom(min(size, 1 << 20)) * max(1, size >> 20) if size else b""
     writer, *readers = cluster.nodes
     with writer.client(socket_timeout=60) as client:
@@ -187,7 +187,7 @@ def test_values_of_any_size_on_every_node(cluster: TestCluster, size: int) -> No
     assert all(node.answers() for node in cluster.nodes)
 
 
-def test_keys_and_values_of_any_bytes(client: redis.Redis) -> None:
+def test_keys_and_values_are_binary_safe(client: redis.Redis) -> None:
     every_byte = bytes(range(256))
     keys = [b"", b"\r\n", every_byte, b"{", b"{}", b"{}x", b"\x00{a}\xff", b"k" * 65_536]
     for key in keys:
@@ -199,7 +199,7 @@ def test_keys_and_values_of_any_bytes(client: redis.Redis) -> None:
         client.set(b"k" * 65_537, "x")
 
 
-def test_replicas_are_equal_at_rest(cluster: TestCluster) -> None:
+def test_replicas_converge_when_writes_stop(cluster: TestCluster) -> None:
     with cluster.nodes[0].client() as client:
         client.mset({f"key:{number}": number for number in range(1000)})
         client.set("ttl", "x", ex=1000)
@@ -209,7 +209,7 @@ def test_replicas_are_equal_at_rest(cluster: TestCluster) -> None:
     assert digests != {b"0" * 40}
 
 
-def test_acknowledged_writes_are_read_at_once_on_every_node(cluster: TestCluster) -> None:
+def test_acknowledged_writes_are_immediately_visible_on_every_node(cluster: TestCluster) -> None:
     clients = [node.client() for node in cluster.nodes]
     for number in range(200):
         key = f"key:{number % 10}"
@@ -223,7 +223,7 @@ def test_acknowledged_writes_are_read_at_once_on_every_node(cluster: TestCluster
 # --- expiry ---
 
 
-def test_expiry_is_the_same_on_all_nodes_and_the_key_is_gone_after(cluster: TestCluster) -> None:
+def test_expiry_is_consistent_across_nodes(cluster: TestCluster) -> None:
     clients = [node.client() for node in cluster.nodes]
     clients[0].set("key", "x", px=1_000_000)
     assert len({client.pexpiretime("key") for client in clients}) == 1
@@ -249,7 +249,7 @@ def test_expiry_is_the_same_on_all_nodes_and_the_key_is_gone_after(cluster: Test
 # --- asyncio ---
 
 
-def test_asyncio_clients_side_by_side(node: NodeProcess) -> None:
+def test_asyncio_clients_work_concurrently(node: NodeProcess) -> None:
     async def one(client: redis.asyncio.Redis, name: int) -> None:
         for number in range(20):
             assert await client.set(f"key:{name}", number)
@@ -269,7 +269,7 @@ def test_asyncio_clients_side_by_side(node: NodeProcess) -> None:
 # --- about the server ---
 
 
-def test_what_clients_ask_about_the_server(client: redis.Redis, node: NodeProcess) -> None:
+def test_server_introspection_commands_work_through_redis_py(client: redis.Redis, node: NodeProcess) -> None:
     assert client.ping() is True
     assert client.echo("hello") == b"hello"
     assert client.client_setname("tester") is True
@@ -295,7 +295,7 @@ def test_what_clients_ask_about_the_server(client: redis.Redis, node: NodeProces
     assert client.execute_command("RESET") in (b"RESET", "RESET")
 
 
-def test_a_killed_client_is_gone_and_others_stay(single: NodeProcess) -> None:
+def test_client_kill_disconnects_only_its_target(single: NodeProcess) -> None:
     with single.connect() as victim, single.client() as client:
         victim.sendall(b"CLIENT ID\r\n")
         number = victim.recv(100).decode().strip(":\r\n")
@@ -339,7 +339,7 @@ def test_a_cluster_client_reads_and_writes_all_keys(cluster_client: RedisCluster
         assert client.dbsize() == 303
 
 
-def test_a_cluster_client_adds_up_right_over_the_nodes(cluster_client: RedisCluster) -> None:
+def test_a_cluster_client_aggregates_results_across_nodes(cluster_client: RedisCluster) -> None:
     keys = {f"key:{number}".encode() for number in range(300)}
     for key in keys:
         cluster_client.set(key, "")
@@ -355,7 +355,7 @@ def test_a_cluster_client_adds_up_right_over_the_nodes(cluster_client: RedisClus
     assert cluster_client.dbsize(**everywhere) == 0
 
 
-def test_the_cluster_view_redirects_and_refuses_as_a_cluster_node(cluster: TestCluster) -> None:
+def test_the_cluster_view_redirects_and_rejects_like_a_redis_cluster_node(cluster: TestCluster) -> None:
     (key,) = cluster.keys_of_shard(1, 1)
     leader = cluster.leader(1)
     other = next(node for node in cluster.nodes if node is not leader)

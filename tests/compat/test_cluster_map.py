@@ -1,4 +1,4 @@
-"""What CLUSTER SLOTS, SHARDS and NODES and MOVED tell of nodes has the form that a real Redis Cluster gives it."""
+"""CLUSTER SLOTS, SHARDS and NODES and MOVED errors describe nodes in the same format as a real Redis Cluster."""
 
 from __future__ import annotations
 
@@ -147,14 +147,14 @@ def told(ports: Pair, kind: str, protocol: int, authority: Path | None) -> list[
 @pytest.mark.parametrize("secure", [False, True], ids=["plain", "tls"])
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("kind", ["ip", "hostname", "unknown-endpoint"])
-def test_endpoints_are_told_as_redis_tells_them(
+def test_endpoints_are_reported_as_in_redis(
     original: Pair, ours: Pair, authority: Path, kind: str, protocol: int, secure: bool
 ) -> None:
     theirs = told(original, kind, protocol, authority if secure else None)
     assert told(ours, kind, protocol, authority if secure else None) == theirs
 
 
-def test_a_replica_that_is_gone_is_told_as_redis_tells_it(cluster: TestCluster) -> None:
+def test_a_failed_replica_is_reported_as_in_redis(cluster: TestCluster) -> None:
     """In a Redis Cluster, too, it is then `fail` in CLUSTER SHARDS, flagged and disconnected in NODES, not in SLOTS."""
     leader, gone = cluster.leader(0), cluster.followers(0)[0]
     gone.kill()

@@ -1,11 +1,11 @@
-"""COMMAND DOCS of a node and of a real redis-server: the same facts, byte for byte, for every command that both have.
+"""Compares COMMAND DOCS with a real redis-server, byte for byte, for every command that both implement.
 
-Sentences are each server's own: of them only the facts are compared that they hold (`_facts`). What respkv has of later
-versions than the other server is left out: commands, arguments and history tell theirs.
+Each server has its own descriptive text, so only the facts in it are compared (`_facts`). Commands, arguments and
+history entries from versions later than the other server's are excluded.
 
-With redis-server 7.0 all facts are compared. Other versions tell their own names of arguments and newer options:
-with them only that is compared which all of them keep, and the test of the rest says that it was left out. Skipped
-where `redis-server` is not in PATH.
+With redis-server 7.0 all facts are compared. Other versions have different argument names and newer options, so only
+the version-independent part is compared and the full comparison is reported as omitted. Skipped where `redis-server` is
+not in PATH.
 """
 
 from __future__ import annotations
@@ -180,7 +180,7 @@ def version(redis_port: int) -> Version:
     return _version(found)
 
 
-def test_docs_tell_the_facts_of_redis_7_0(both: tuple[Docs, Docs], version: Version) -> None:
+def test_command_docs_match_redis_7_0(both: tuple[Docs, Docs], version: Version) -> None:
     if version[:2] != LAST[:2]:
         pytest.skip(f"redis-server is {version}: all facts are compared with 7.0 only, others in the next test")
     theirs, ours = both
@@ -192,7 +192,7 @@ def test_docs_tell_the_facts_of_redis_7_0(both: tuple[Docs, Docs], version: Vers
     }
 
 
-def test_what_every_version_of_redis_keeps_is_the_same(both: tuple[Docs, Docs], version: Version) -> None:
+def test_version_independent_command_docs_match_redis(both: tuple[Docs, Docs], version: Version) -> None:
     """Group, version, and that clients may send each word that respkv tells of: newer versions know more words."""
     theirs, ours = both
     for name in set(ours.fields) & set(theirs.fields):

@@ -1,5 +1,6 @@
-"""CONFIG on a real redis-server and on respkv: every parameter that both have, with good and bad values. Replies must
-be equal, and what CONFIG GET shows after what was taken.
+"""Compares CONFIG with a real redis-server for every shared parameter, using valid and invalid values.
+
+The replies must match, and so must CONFIG GET after each accepted value.
 """
 
 from __future__ import annotations
@@ -139,7 +140,7 @@ def both(redis_port: int, single: NodeProcess) -> Iterator[Both]:
         server.close()
 
 
-def test_what_config_set_takes_and_how_it_refuses_is_as_on_redis(both: Both) -> None:
+def test_config_set_accepts_and_rejects_the_same_values_as_redis(both: Both) -> None:
     differ = []
     for name in both.names:
         values = [] if name in NOT_COMPARED else [value for value in VALUES if value not in LEFT_OUT.get(name, ())]
@@ -155,7 +156,7 @@ def test_what_config_set_takes_and_how_it_refuses_is_as_on_redis(both: Both) -> 
 
 
 @pytest.mark.parametrize("line", AT_ONCE.strip().splitlines())
-def test_several_at_once_and_names_that_cannot_be_set_are_as_on_redis(both: Both, line: str) -> None:
+def test_config_set_with_several_or_immutable_parameters_matches_redis(both: Both, line: str) -> None:
     def pairs(flat: Any) -> Any:
         return dict(zip(flat[::2], flat[1::2], strict=True)) if isinstance(flat, list) else flat
 
@@ -167,12 +168,12 @@ def test_several_at_once_and_names_that_cannot_be_set_are_as_on_redis(both: Both
                  "busy-reply-threshold", "cluster-replica-validity-factor")  # fmt: skip
 
 
-def test_every_parameter_of_redis_is_there_or_said_to_be_absent(both: Both) -> None:
+def test_every_redis_parameter_is_supported_or_declared_absent(both: Both) -> None:
     theirs, ours = both.before
     assert theirs.keys() - ours.keys() == ABSENT_PARAMETERS.keys()
 
 
-def test_each_view_says_whether_it_is_a_clusters(both: Both, single: NodeProcess) -> None:
+def test_each_view_reports_its_own_cluster_enabled(both: Both, single: NodeProcess) -> None:
     for port, is_cluster in ((single.port, b"no"), (single.cluster_port, b"yes")):
         server = SocketTarget(port)
         assert both.shown(server, "cluster-enabled") == {"cluster-enabled": is_cluster}

@@ -1,4 +1,4 @@
-"""The page that a node serves beside its metrics: who sees it, and what a browser makes of it."""
+"""Tests the dashboard on the metrics port: access control, content, and rendering in a browser."""
 
 from __future__ import annotations
 
@@ -51,26 +51,26 @@ def client(site: Site) -> Iterator[redis.Redis]:
         yield client
 
 
-def test_the_terminal_shows_the_same(site: Site, client: redis.Redis) -> None:
+def test_the_terminal_view_shows_the_dashboard_data(site: Site, client: redis.Redis) -> None:
     client.set("a", "1")
     command = [sys.executable, "-m", "respkv", "top", "--once", "--every", "0.1", "--url", site.server.url]
     shown = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True, cwd=ROOT).stdout
     assert {"Nodes", "Shards", "Commands", "Slow commands"} <= {line.strip() for line in shown.splitlines()}
 
 
-def test_an_impossible_pause_is_refused(site: Site) -> None:
+def test_an_invalid_refresh_interval_is_rejected(site: Site) -> None:
     for every in ("-1", "nan", "inf"):
         command = [sys.executable, "-m", "respkv", "top", f"--every={every}", "--url", site.server.url]
         ended = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False, cwd=ROOT)
         assert (ended.returncode, ended.stderr) == (2, "respkv: --every: must be 0 to 3600 seconds\n")
 
 
-def test_metrics_are_where_they_were(site: Site) -> None:
+def test_metrics_are_served_at_both_paths(site: Site) -> None:
     for path in ("/metrics", "/"):
         assert b"respkv_commands_total" in site.get(path).read()
 
 
-def test_the_overview_tells_of_the_cluster(site: Site, client: redis.Redis) -> None:
+def test_the_overview_describes_the_cluster(site: Site, client: redis.Redis) -> None:
     client.set(HOSTILE, "1")
     seen = json.loads(site.get("/overview").read())
     [node], [shard] = seen["nodes"], seen["shards"]
@@ -81,7 +81,7 @@ def test_the_overview_tells_of_the_cluster(site: Site, client: redis.Redis) -> N
     assert "INFO everything" not in slow  # which it has asked itself
 
 
-def test_without_a_password_only_local_host_names_are_answered(site: Site) -> None:
+def test_without_a_password_only_local_host_names_are_accepted(site: Site) -> None:
     for host in ("other.example", "localhost.other.example:80", "127.0.0.1.other.example", "10.0.0.1", "[", ""):
         assert site.get("/overview", host=host).status == 403
         assert site.get("/", accept="text/html", host=host).status == 403
@@ -90,7 +90,7 @@ def test_without_a_password_only_local_host_names_are_answered(site: Site) -> No
         assert site.get("/overview", host=host).status == 200
 
 
-def test_users_see_what_their_rights_cover(site: Site, client: redis.Redis) -> None:
+def test_users_see_only_what_their_permissions_allow(site: Site, client: redis.Redis) -> None:
     client.execute_command("ACL SETUSER default resetpass >secret")
     try:
         client = redis.Redis.from_url(site.server.url, password="secret")
@@ -110,7 +110,9 @@ def test_users_see_what_their_rights_cover(site: Site, client: redis.Redis) -> N
 
 
 @pytest.mark.skipif(shutil.which("chromium") is None, reason="needs chromium")
-def test_a_browser_shows_it_and_runs_nothing_of_users(site: Site, client: redis.Redis, tmp_path: Path) -> None:
+def test_a_browser_renders_the_page_and_executes_no_user_content(
+    site: Site, client: redis.Redis, tmp_path: Path
+) -> None:
     client.set(HOSTILE, "1")
     client.config_set("slowlog-log-slower-than", -1)  # it stays among the newest
     command = ["chromium", "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"]
@@ -123,7 +125,7 @@ def test_a_browser_shows_it_and_runs_nothing_of_users(site: Site, client: redis.
     assert "<title>respkv</title>" in page
 
 
-def test_a_node_that_comes_back_has_not_run_all_its_commands_just_now() -> None:
+def test_a_returning_node_causes_no_spike_in_command_rates() -> None:
     def seen(at: float, **changes: object) -> dict[str, Any]:
         calls = {"get": {"calls": 1_000_000 + at, "us": 0, "p99_us": 0}}
         node = {"node": "n1", "error": "", "uptime": at, "by_command": calls} | changes
@@ -135,7 +137,7 @@ def test_a_node_that_comes_back_has_not_run_all_its_commands_just_now() -> None:
     assert _command_deltas(seen(2, error="no answer"), seen(1)) == {}
 
 
-def test_all_nodes_of_a_cluster_are_shown_with_the_port_of_the_same_view(cluster: TestCluster) -> None:
+def test_all_nodes_are_listed_with_the_port_of_the_same_view(cluster: TestCluster) -> None:
     seen = sample_cluster(Address(cluster.nodes[1].host, cluster.nodes[1].port))
     addresses = {node["address"] for node in seen["nodes"]}
     assert addresses == {f"{node.host}:{node.cluster_port}" for node in cluster.nodes}

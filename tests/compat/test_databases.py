@@ -1,4 +1,4 @@
-"""Databases 0 to 15: each has keys of its own, and clients may not name what the node keeps for itself."""
+"""Databases 0 to 15 have separate keyspaces, and clients cannot access the node's reserved keys."""
 
 from __future__ import annotations
 
@@ -44,13 +44,13 @@ def test_each_database_has_buckets_for_its_slots(number: int, key: bytes) -> Non
     assert buckets.index(bucket_of(stored)) == slot_of(key) * len(buckets) // SLOTS
 
 
-def test_no_bucket_is_for_two() -> None:
+def test_no_bucket_is_shared_between_databases() -> None:
     every = [bucket for number in range(DATABASES_MAX) for bucket in buckets_of(number)]
     assert sorted([*every, *HIDDEN]) == list(range(BUCKETS))
 
 
 @pytest.mark.parametrize("key", [part_key(b"familyid", 1), system_key(b"users"), RESERVED, RESERVED + b"\0x"])
-def test_what_is_no_clients_key_is_hidden(key: bytes) -> None:
+def test_internal_keys_are_hidden(key: bytes) -> None:
     assert (client_key(key), bucket_of(key) in HIDDEN) == ((-1, key), True)
 
 
@@ -63,7 +63,7 @@ def leader(tmp_path: Path) -> Iterator[Leader]:
         yield leader
 
 
-def test_a_shard_runs_commands_in_the_database_of_their_client(leader: Leader) -> None:
+def test_a_shard_runs_commands_in_the_database_the_client_selected(leader: Leader) -> None:
     def run(number: int, line: str) -> object:
         return leader.apply(Ops([sent_by(number, b"", line.encode().split())]))[0]
 
@@ -71,7 +71,7 @@ def test_a_shard_runs_commands_in_the_database_of_their_client(leader: Leader) -
     assert [run(number, "GET k") for number in (0, 1, 15)] == [b"0", b"1", b"15"]
 
 
-def test_one_database_is_cleared_and_stays_so_everywhere(leader: Leader, tmp_path: Path) -> None:
+def test_flushdb_clears_one_database_durably_and_on_replicas(leader: Leader, tmp_path: Path) -> None:
     """Also in the same entry as what comes before and behind, after a restart, and on a replica."""
 
     def run(*lines: tuple[int, str]) -> list[object]:
@@ -100,7 +100,7 @@ def test_one_database_is_cleared_and_stays_so_everywhere(leader: Leader, tmp_pat
 RESERVED_KEY = part_key(b"familyid", 1)
 
 
-def test_reserved_keys_are_refused_however_they_come(tmp_path: Path) -> None:
+def test_reserved_keys_are_rejected_on_every_path(tmp_path: Path) -> None:
     get, put = [b"GET", RESERVED_KEY], [b"SET", RESERVED_KEY, b"x"]
     others = [
         [b"INCR", RESERVED], [b"MGET", b"a", RESERVED_KEY], [b"DEL", RESERVED_KEY], [b"SET", RESERVED, b"x", b"NX"],
@@ -149,7 +149,7 @@ def lines(text: str) -> list[str]:
 
 
 @pytest.mark.parametrize("options", [(), ("--cluster-shards", "3")])
-def test_databases_are_those_of_redis(tmp_path: Path, options: tuple[str, ...]) -> None:
+def test_database_commands_match_redis(tmp_path: Path, options: tuple[str, ...]) -> None:
     """Command by command, and all at once."""
     commands = lines(CONVERSATION)
     with redis(tmp_path) as theirs, respkv(tmp_path, *options) as ours, Wire(theirs) as redis_wire, Wire(ours) as wire:
@@ -190,12 +190,12 @@ def told(port: int) -> list[object]:
         return [replies[:-1], heard, seen, caching.reply()]
 
 
-def test_what_others_are_told_is_what_redis_tells(tmp_path: Path) -> None:
+def test_what_other_clients_observe_of_databases_matches_redis(tmp_path: Path) -> None:
     with redis(tmp_path) as theirs, respkv(tmp_path) as ours:
         assert str(told(ours)) == str(told(theirs))
 
 
-def test_who_waits_for_a_key_waits_for_that_of_its_database(tmp_path: Path) -> None:
+def test_a_blocked_client_waits_for_the_key_in_its_own_database(tmp_path: Path) -> None:
     with respkv(tmp_path) as port, Wire(port) as wire, Wire(port) as first, Wire(port) as second:
         first.send("BLPOP a 0")
         second.send("SELECT 1", "BLPOP a b 0")
@@ -205,7 +205,7 @@ def test_who_waits_for_a_key_waits_for_that_of_its_database(tmp_path: Path) -> N
         assert [wire("EXISTS a"), wire("SELECT 0"), wire("RPUSH a y"), first.reply()] == [0, b"OK", 1, [b"a", b"y"]]
 
 
-def test_the_cluster_view_has_as_many_as_it_is_told(tmp_path: Path) -> None:
+def test_cluster_databases_limits_select_in_the_cluster_view(tmp_path: Path) -> None:
     outside = "ERR DB index is out of range"
     options = "--cluster-databases", "2", "--databases", "4"
     with respkv(tmp_path, *options) as port, Wire(port + 1000) as cluster, Wire(port) as wire:

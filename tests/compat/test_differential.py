@@ -1,7 +1,8 @@
-"""The same commands to a real redis-server and to respkv: every reply and every error text must be equal.
+"""Sends the same commands to a real redis-server and to respkv. Every reply and error text must match.
 
-To respkv's commands alone, where thousands of scripts take seconds, and to nodes in both protocols. Skipped where
-`redis-server` is not in PATH. `asked` says what is asked, `targets.comparable` what may differ.
+The commands go both directly to respkv's command functions, where thousands of sequences take seconds, and to nodes in
+both protocols. `asked` generates the commands, and `targets.comparable` defines what may differ. Skipped where
+`redis-server` is not in PATH.
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ def ours(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureReques
 @example(script=[[b"nope\r\n\x00x", b"y" * 200, b"z"], [b"nope" * 40], [b"nope", b"a" * 60, b"b" * 60, b"c" * 9]])
 @example(script=[[b"SCAN", b"0", b""], [b"SSCAN", b"a", b"0", b""], [b"SADD", b"b", b"1"], [b"SSCAN", b"b", b"0", b""]])
 @example(script=[[b"EXPIRE", b"a", b"100", b"\xc3\xa9\r\n"], [b"EXPIRE", b"a", b"100", b"x" * 300]])
-def test_replies_equal_those_of_redis(redis: Target, ours: LocalTarget, script: list[Command]) -> None:
+def test_replies_match_redis(redis: Target, ours: LocalTarget, script: list[Command]) -> None:
     assert_same(redis, ours, script)
     if all(args[0].upper() != b"FLUSHALL" for args in script):
         ours.check_others()
@@ -81,7 +82,7 @@ def test_replies_equal_those_of_redis(redis: Target, ours: LocalTarget, script: 
 
 @settings(suppress_health_check=list(HealthCheck))
 @given(pairs=st.lists(st.tuples(floats, floats), min_size=1, max_size=20))
-def test_float_arithmetic_is_that_of_long_double(redis: Target, ours: Target, pairs: list[tuple[bytes, bytes]]) -> None:
+def test_float_arithmetic_matches_long_double(redis: Target, ours: Target, pairs: list[tuple[bytes, bytes]]) -> None:
     assert_same(redis, ours, [c for x, y in pairs for c in ([b"SET", b"a", x], [b"INCRBYFLOAT", b"a", y])])
 
 
@@ -101,7 +102,7 @@ def compare(redis: Target, directory: Path, seed: int, steps: int) -> None:
 
 
 @pytest.mark.parametrize("worker", range(2))
-def test_replicas_end_as_redis_does(redis: Target, tmp_path: Path, worker: int) -> None:
+def test_replicas_end_in_the_same_state_as_redis(redis: Target, tmp_path: Path, worker: int) -> None:
     """Random histories on keys of every type, for `SECONDS` of processor time, from `SEED` on."""
     end = time.process_time() + float(os.environ.get("SECONDS") or 4)
     for seed in count(int(os.environ.get("SEED") or 0) + worker, 2):
@@ -122,7 +123,7 @@ _applied = Pages.applied
 
 
 @pytest.mark.parametrize(("name", "mistake"), [("forget", _keep_pages), ("applied", _show_open_pages)])
-def test_histories_find_pages_ahead_of_the_state(
+def test_histories_detect_pages_that_are_ahead_of_the_applied_state(
     redis: Target, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, mistake: Any
 ) -> None:
     """Those that a dropped run has changed, and those whose entry is not applied yet."""
@@ -166,7 +167,7 @@ def has_one_order(args: Command) -> bool:
     others=st.lists(st.one_of(weights, fields), max_size=6),
     asked=st.lists(sorts.filter(has_one_order), min_size=1, max_size=12),
 )
-def test_sort_orders_as_redis(
+def test_sort_order_matches_redis(
     redis: Target, ours: Target, items: list[bytes], others: list[Command], asked: list[Command]
 ) -> None:
     members = [word for number, item in enumerate(items) for word in (b"%d" % (number % 3), item)]
@@ -184,7 +185,9 @@ text_bytes = st.lists(
 
 @settings(suppress_health_check=list(HealthCheck))
 @given(names=st.lists(text_bytes, min_size=1, max_size=12), patterns=st.lists(pattern_bytes, min_size=1, max_size=12))
-def test_patterns_match_as_in_redis(redis: Target, ours: Target, names: list[bytes], patterns: list[bytes]) -> None:
+def test_glob_patterns_match_as_in_redis(
+    redis: Target, ours: Target, names: list[bytes], patterns: list[bytes]
+) -> None:
     assert_same(redis, ours, [[b"SET", name, b""] for name in names] + [[b"KEYS", pattern] for pattern in patterns])
 
 
@@ -212,7 +215,7 @@ def node(shared_single: NodeProcess, protocol: int) -> Iterator[StringsTarget]:
 
 @settings(max_examples=40, suppress_health_check=list(HealthCheck))
 @given(script=st.lists(node_commands.filter(lambda args: not is_atomic_over_shards(args)), max_size=40))
-def test_a_node_of_three_shards_answers_as_redis(
+def test_a_node_with_three_shards_matches_redis(
     strings_redis: StringsTarget, node: StringsTarget, script: list[Command]
 ) -> None:
     assert_same(strings_redis, node, script)
@@ -220,7 +223,7 @@ def test_a_node_of_three_shards_answers_as_redis(
 
 @settings(max_examples=40, suppress_health_check=list(HealthCheck))
 @given(script=st.lists(one_slot_commands.filter(lambda args: not is_atomic_over_shards(args)), max_size=40))
-def test_a_node_does_what_is_in_one_slot_as_redis(
+def test_single_slot_commands_on_a_node_match_redis(
     strings_redis: StringsTarget, node: StringsTarget, script: list[Command]
 ) -> None:
     assert_same(strings_redis, node, script)
@@ -237,7 +240,7 @@ def one_shard(tmp_path_factory: pytest.TempPathFactory, protocol: int) -> Iterat
 @settings(max_examples=25, suppress_health_check=list(HealthCheck))
 @given(script=st.lists(node_commands, max_size=40))
 @example(script=[[b"MSETNX", b"a", b"1", b"b", b"2"], [b"RENAME", b"a", b"c"], [b"BITOP", b"OR", b"a", b"b", b"c"]])
-def test_a_node_of_one_shard_answers_as_redis_whatever_the_keys(
+def test_a_node_with_one_shard_matches_redis_for_any_keys(
     strings_redis: StringsTarget, one_shard: StringsTarget, script: list[Command]
 ) -> None:
     assert_same(strings_redis, one_shard, script)
@@ -256,7 +259,7 @@ def members(shared_cluster: TestCluster, protocol: int) -> Iterator[list[Strings
     script=st.lists(node_commands.filter(lambda args: not is_atomic_over_shards(args)), max_size=30),
     which=st.integers(0, 2),
 )
-def test_any_node_of_a_cluster_answers_as_redis(
+def test_every_node_of_a_cluster_matches_redis(
     strings_redis: StringsTarget, members: list[StringsTarget], which: int, script: list[Command]
 ) -> None:
     assert_same(strings_redis, members[which], script)
@@ -265,7 +268,7 @@ def test_any_node_of_a_cluster_answers_as_redis(
 @settings(suppress_health_check=list(HealthCheck))
 @given(stored=st.lists(st.one_of(values, compressible, st.integers(1, 60).map(lambda n: b"x" * n)), max_size=20))
 @example(stored=[b"9999", b"10000", b"0", b"-1", b"007"])
-def test_encodings_are_those_that_redis_chooses(redis: SocketTarget, ours: Target, stored: list[bytes]) -> None:
+def test_object_encodings_match_redis(redis: SocketTarget, ours: Target, stored: list[bytes]) -> None:
     asked = [[b"OBJECT", b"ENCODING", b"a"], [b"OBJECT", b"REFCOUNT", b"a"]]
     script = [row for value in stored for row in ([b"SET", b"a", value], *asked)]
     ours.reset()
@@ -274,9 +277,7 @@ def test_encodings_are_those_that_redis_chooses(redis: SocketTarget, ours: Targe
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_encodings_of_collections_are_those_that_redis_has_come_to(
-    redis: SocketTarget, ours: Target, seed: int
-) -> None:
+def test_collection_encodings_match_redis_after_any_changes(redis: SocketTarget, ours: Target, seed: int) -> None:
     """Also when what made one large is removed."""
     rng = Random(seed)
     redis.reset()
@@ -295,7 +296,7 @@ def test_encodings_of_collections_are_those_that_redis_has_come_to(
         assert ours.run(commands) == redis.run(commands), change[:4]
 
 
-def test_a_long_value_that_is_replaced_leaves_a_hash_large(redis: SocketTarget, ours: Target) -> None:
+def test_replacing_a_large_value_keeps_the_hashtable_encoding(redis: SocketTarget, ours: Target) -> None:
     long, short = b"x" * 65, b"x" * 64
     for stored in ((short, short), (short, long), (long, short)):
         redis.reset()
@@ -304,7 +305,7 @@ def test_a_long_value_that_is_replaced_leaves_a_hash_large(redis: SocketTarget, 
         assert ours.run(commands) == redis.run(commands)
 
 
-def test_command_info_is_that_of_redis(redis: SocketTarget) -> None:
+def test_command_info_matches_redis(redis: SocketTarget) -> None:
     """But for notes, which are in our own words, and the arity of what takes an option of 7.2 (`WITHSCORE`)."""
 
     def canonical(entry: list[Any]) -> list[Any]:

@@ -1,5 +1,6 @@
-"""Messages, step by step on a real redis-server and on respkv: subscriptions of every kind, what is published, and the
-keyspace notifications of every command. After each step every client must have got the same, in the same order.
+"""Compares Pub/Sub with a real redis-server step by step: all subscription types, publishing and keyspace events.
+
+After each step, every client must have received the same messages in the same order.
 """
 
 from __future__ import annotations
@@ -143,7 +144,7 @@ def flat(reply: Any) -> list[Any]:
     return [reply]
 
 
-def test_messages_on_a_node_come_as_on_redis(redis_port: int, single: NodeProcess) -> None:
+def test_messages_on_a_node_match_redis(redis_port: int, single: NodeProcess) -> None:
     machine = type("MessagesHere", (Messages,), {"ports": (redis_port, single.port)})
     try:
         run_state_machine_as_test(

@@ -1,7 +1,7 @@
-"""What needs several connections and their state, step by step on a real redis-server and on respkv: transactions, with
-other clients in between; WATCH; protocol switches; RESET. Every reply of every step must be equal.
+"""Compares stateful multi-connection sessions with a real redis-server step by step. Every reply must match.
 
-The model knows only what decides which replies to expect: who is in a transaction, and what it queued.
+Covers transactions interleaved with other clients, WATCH, protocol switches and RESET. The model tracks only what
+determines the expected replies: which clients are in a transaction and what they have queued.
 """
 
 from __future__ import annotations
@@ -200,9 +200,9 @@ def same_sessions(redis_port: int, our_ports: tuple[int, ...], examples: int) ->
     )
 
 
-def test_sessions_on_a_node_go_as_on_redis(redis_port: int, single: NodeProcess) -> None:
+def test_sessions_on_a_node_match_redis(redis_port: int, single: NodeProcess) -> None:
     same_sessions(redis_port, (single.port,), 30)
 
 
-def test_sessions_on_all_nodes_of_a_cluster_go_as_on_one_redis(redis_port: int, cluster: TestCluster) -> None:
+def test_sessions_across_a_cluster_match_a_single_redis(redis_port: int, cluster: TestCluster) -> None:
     same_sessions(redis_port, tuple(node.port for node in cluster.nodes), 10)

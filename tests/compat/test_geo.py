@@ -1,4 +1,4 @@
-"""The commands about places to a real redis-server and to respkv: every reply and every error must be equal."""
+"""Compares the geospatial commands with a real redis-server. Every reply and error must match."""
 
 from __future__ import annotations
 
@@ -64,12 +64,12 @@ commands = st.one_of(
 
 @settings(suppress_health_check=list(HealthCheck))
 @given(script=st.lists(commands, max_size=40))
-def test_replies_equal_those_of_redis(redis: Target, ours: Target, script: list[Command]) -> None:
+def test_replies_match_redis(redis: Target, ours: Target, script: list[Command]) -> None:
     assert_same(redis, ours, script)
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_a_node_answers_as_redis(redis_port: int, shared_single: NodeProcess, protocol: int) -> None:
+def test_node_replies_match_redis(redis_port: int, shared_single: NodeProcess, protocol: int) -> None:
     lines = [
         b"GEOADD k 13.361389 38.115556 Palermo 15.087269 37.502669 Catania", b"GEOPOS k Palermo none",
         b"GEODIST k Palermo Catania", b"GEOHASH k Palermo none", b"COMMAND GETKEYS GEORADIUS k 1 2 3 m STORE {k}to",

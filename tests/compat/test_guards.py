@@ -89,7 +89,7 @@ def test_a_killed_client_is_not_served_by_the_next_command_of_the_pipeline(
 
 
 @pytest.mark.parametrize("command", ["WAIT 9 0", "SUBSCRIBE news", "MONITOR", "CLIENT TRACKING ON BCAST"])
-def test_a_deleted_user_is_disconnected_while_listening(admin: Wire, worker: Wire, command: str) -> None:
+def test_a_deleted_user_is_disconnected_while_subscribed(admin: Wire, worker: Wire, command: str) -> None:
     worker.send("HELLO 3", command)
     worker.reply()
     assert admin("ACL DELUSER worker") == 1
@@ -99,7 +99,7 @@ def test_a_deleted_user_is_disconnected_while_listening(admin: Wire, worker: Wir
 
 @pytest.mark.parametrize("command", BLOCKING)
 @pytest.mark.parametrize("rules", ["resetkeys ~other", "-@blocking"])
-def test_a_blocked_command_fails_when_its_rights_are_withdrawn(
+def test_a_blocked_command_fails_when_its_permissions_are_revoked(
     node: NodeProcess, admin: Wire, worker: Wire, command: str, rules: str
 ) -> None:
     block(node, worker, command)
@@ -109,9 +109,7 @@ def test_a_blocked_command_fails_when_its_rights_are_withdrawn(
     assert worker("PING") == b"PONG"
 
 
-def test_a_user_that_is_switched_off_keeps_its_connections_as_in_redis(
-    node: NodeProcess, admin: Wire, worker: Wire
-) -> None:
+def test_a_disabled_user_keeps_its_connections_as_in_redis(node: NodeProcess, admin: Wire, worker: Wire) -> None:
     block(node, worker, "BLPOP jobs{a} 0")
     assert admin("ACL SETUSER worker off") == b"OK"
     admin("RPUSH jobs{a} job")

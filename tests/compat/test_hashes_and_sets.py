@@ -1,6 +1,6 @@
-"""The commands of hashes and sets to a real redis-server and to respkv: every reply and every error must be equal.
+"""Compares the hash and set commands with a real redis-server. Every reply and error must match.
 
-Those of fields that expire are compared if the server is Redis 8.
+Field expiry commands are compared only if the server is Redis 8.
 """
 
 from __future__ import annotations
@@ -76,13 +76,13 @@ commands = st.one_of(
 @given(script=st.lists(commands, max_size=40))
 @example(script=[[b"HSET", b"h", b"f", b""], [b"HINCRBYFLOAT", b"h", b"f", b"1"], [b"HINCRBY", b"h", b"f", b"1"]])
 @example(script=[[b"SADD", b"s", b"1"], [b"SMOVE", b"none", LIST_KEY, b"1"], [b"SMOVE", b"s", LIST_KEY, b"2"]])
-def test_replies_equal_those_of_redis(redis: Target, ours: Target, script: list[Command]) -> None:
+def test_replies_match_redis(redis: Target, ours: Target, script: list[Command]) -> None:
     assert_same(redis, ours, script)
 
 
 @settings(max_examples=40, suppress_health_check=list(HealthCheck))
 @given(script=st.lists(commands.filter(lambda args: not is_atomic_over_shards(args)), max_size=40))
-def test_a_node_answers_as_redis_in_either_protocol(both: list[StringsTarget], script: list[Command]) -> None:
+def test_node_replies_match_redis_in_both_protocols(both: list[StringsTarget], script: list[Command]) -> None:
     assert_same(*both, script)
 
 

@@ -1,4 +1,4 @@
-"""`/healthz`, `/readyz` and what relies on them, on real nodes: `respkv.health`, `status` and conf/haproxy.cfg."""
+"""Tests `/healthz`, `/readyz` and their consumers on real nodes: `respkv.health`, `status` and conf/haproxy.cfg."""
 
 from __future__ import annotations
 
@@ -106,9 +106,7 @@ def test_nothing_after_the_request_line_is_executed(single: NodeProcess) -> None
         get(single.port, "/other")
 
 
-def test_the_health_check_passes_on_a_port_that_speaks_only_tls(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_health_check_passes_on_a_tls_only_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     authority = Authority(tmp_path)
     certificate, key = authority.issue("node")
     with running_cluster(tmp_path / "data", nodes=1, shards=1, start=False) as cluster:
@@ -141,7 +139,7 @@ def running_haproxy(directory: Path, ports: Sequence[int]) -> Iterator[int]:
 
 
 @pytest.mark.skipif(HAPROXY is None, reason="needs haproxy")
-def test_haproxy_uses_nodes_with_a_password_and_drops_one_that_is_cut_off(tmp_path: Path) -> None:
+def test_haproxy_routes_to_password_protected_nodes_and_drops_a_partitioned_one(tmp_path: Path) -> None:
     with (
         running_cluster(tmp_path / "pair", nodes=2, shards=1, REQUIREPASS=PASSWORD) as pair,
         running_cluster(tmp_path / "single", nodes=1, shards=1, REQUIREPASS=PASSWORD) as other,

@@ -1,4 +1,4 @@
-"""HyperLogLogs of a real redis-server and of respkv: the same replies, and the same bytes."""
+"""Compares HyperLogLogs with a real redis-server. The replies and the stored bytes must match."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ commands = st.one_of(
 
 @settings(suppress_health_check=list(HealthCheck))
 @given(script=st.lists(commands, max_size=40))
-def test_replies_equal_those_of_redis(redis: Target, ours: Target, script: list[Command]) -> None:
+def test_replies_match_redis(redis: Target, ours: Target, script: list[Command]) -> None:
     assert_same(redis, ours, script)
 
 
-def test_a_node_answers_as_redis(redis_port: int, shared_single: NodeProcess) -> None:
+def test_node_replies_match_redis(redis_port: int, shared_single: NodeProcess) -> None:
     """Also where an estimate is kept: in transactions, scripts and reads."""
     lines = [
         b"PFADD {t}a 1 2 3", b"PFCOUNT {t}a", b"GET {t}a", b"PFADD {t}a 4", b"MULTI", b"PFCOUNT {t}a", b"EXEC",

@@ -61,7 +61,9 @@ def documented_user(server: Connection) -> str:
 # --- expiry ---
 
 
-def test_keys_and_fields_that_are_renewed_while_the_import_lags_arrive(sources: Sources, target: Connection) -> None:
+def test_keys_and_fields_whose_ttl_is_extended_while_the_import_lags_are_imported(
+    sources: Sources, target: Connection
+) -> None:
     source = sources.server(program="redis-8")
     importer = sources.importer(documented_user(source), target.url).following()
     with importer.paused():
@@ -80,7 +82,7 @@ def test_keys_and_fields_that_are_renewed_while_the_import_lags_arrive(sources: 
         assert target(*command.split()) == source(*command.split())
 
 
-def test_keys_that_are_renewed_during_the_copy_arrive(sources: Sources, target: Connection) -> None:
+def test_keys_whose_ttl_is_extended_during_the_copy_are_imported(sources: Sources, target: Connection) -> None:
     source = sources.server("--rdb-key-save-delay", 30_000)
     keys = [f"session {number}" for number in range(50)]
     source.checked([("SET", key, "alice") for key in keys])
@@ -113,7 +115,7 @@ def test_a_write_that_is_delayed_at_the_target_is_repaired(sources: Sources, tar
 
 
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 143), (signal.SIGKILL, -9)])
-def test_an_interrupted_import_leaves_the_right_expiry(
+def test_an_interrupted_import_leaves_correct_expiry_times(
     sources: Sources, target: Connection, number: signal.Signals, status: int
 ) -> None:
     source = sources.server()
@@ -140,7 +142,9 @@ def test_a_replica_as_source_keeps_the_selected_database(sources: Sources, targe
     assert target.checked([("GET", "key"), ("SELECT", 3), ("GET", "key")]) == [b"zero", b"OK", b"three"]
 
 
-def test_a_source_with_another_history_is_not_reported_as_complete(sources: Sources, target: Connection) -> None:
+def test_a_source_with_a_different_replication_history_is_not_reported_as_complete(
+    sources: Sources, target: Connection
+) -> None:
     """As after a restart that the replication link has not noticed yet."""
     source = sources.server("--enable-debug-command", "yes")
     importer = sources.importer(source.url, target.url).following()
@@ -148,7 +152,7 @@ def test_a_source_with_another_history_is_not_reported_as_complete(sources: Sour
     assert "the source was restarted" in importer.finish(1)
 
 
-def test_missing_rights_are_named(sources: Sources, target: Connection) -> None:
+def test_missing_permissions_are_named_in_the_error(sources: Sources, target: Connection) -> None:
     source = sources.server()
     source("ACL", "SETUSER", "importer", "on", ">secret", "+psync", "+replconf")
     source("SET", "key", 1)
@@ -166,7 +170,7 @@ def test_missing_rights_are_named(sources: Sources, target: Connection) -> None:
     assert RIGHTS in output
 
 
-def test_stream_commands_for_replicas_are_replayed(sources: Sources, target: Connection) -> None:
+def test_replication_only_stream_commands_are_replayed(sources: Sources, target: Connection) -> None:
     source = sources.server("--stream-node-max-entries", 2, program="redis-8")
     importer = sources.importer(source.url, target.url).following()
     atomically(
@@ -187,7 +191,7 @@ def test_a_trim_that_redis_replicates_inexactly_is_repaired(sources: Sources, ta
     assert target("XRANGE", "stream", "-", "+") == source("XRANGE", "stream", "-", "+")
 
 
-def test_flushes_are_followed_and_an_unknown_type_is_an_error(sources: Sources, target: Connection) -> None:
+def test_flushes_are_replayed_and_an_unknown_type_is_an_error(sources: Sources, target: Connection) -> None:
     source = sources.server(program="redis-8")
     importer = sources.importer(source.url, target.url).following()
     atomically(source, "SET a 1", "FLUSHALL", "SET b 1", "SELECT 1", "SET c 1", "FLUSHDB", "ARSET array 0 x")
@@ -199,7 +203,7 @@ def test_flushes_are_followed_and_an_unknown_type_is_an_error(sources: Sources, 
 # --- Redis Cluster ---
 
 
-def test_keys_that_move_between_masters_arrive(sources: Sources, target: Connection) -> None:
+def test_keys_that_migrate_between_masters_are_imported(sources: Sources, target: Connection) -> None:
     """Also to a master that had no slots, and back."""
     first, second = masters = sources.cluster(2)
     empty = sources.join(masters)
@@ -220,7 +224,9 @@ def test_keys_that_move_between_masters_arrive(sources: Sources, target: Connect
 
 
 @pytest.mark.parametrize("program", ["redis-8", "valkey"])
-def test_keys_that_move_by_atomic_slot_migration_arrive(sources: Sources, target: Connection, program: str) -> None:
+def test_keys_that_move_by_atomic_slot_migration_are_imported(
+    sources: Sources, target: Connection, program: str
+) -> None:
     new, old = sources.cluster(2, program)
     old.checked([("RPUSH", "{a}list", 1), ("SET", "{a}unchanged", 1)])
     importer = sources.importer(old.url, target.url).following()

@@ -1,4 +1,4 @@
-"""What a server tells of itself (INFO, CLUSTER INFO, CLIENT LIST): Redis's fields, in its order and of its kinds."""
+"""INFO, CLUSTER INFO and CLIENT LIST have Redis's fields, in the same order and with the same types."""
 
 from __future__ import annotations
 
@@ -53,9 +53,7 @@ def sections(target: SocketTarget) -> dict[str, dict[str, str]]:
     return found
 
 
-def test_info_has_the_sections_and_fields_of_redis_in_its_order_and_of_its_kinds(
-    redis: SocketTarget, ours: SocketTarget
-) -> None:
+def test_info_sections_fields_order_and_types_match_redis(redis: SocketTarget, ours: SocketTarget) -> None:
     theirs, own = sections(redis), sections(ours)
     assert [title for title in own if title in theirs] == list(theirs)
     for title in theirs.keys() - OF_WHAT_HAPPENED:
@@ -64,7 +62,7 @@ def test_info_has_the_sections_and_fields_of_redis_in_its_order_and_of_its_kinds
             assert kind(own[title][name]) == kind(value), name
 
 
-def test_cluster_info_has_the_fields_of_redis_in_its_order(redis: SocketTarget, ours: SocketTarget) -> None:
+def test_cluster_info_fields_and_order_match_redis(redis: SocketTarget, ours: SocketTarget) -> None:
     def fields(target: SocketTarget) -> list[str]:
         [text] = target.run([[b"CLUSTER", b"INFO"]])
         return [line.split(":")[0] for line in text.decode().splitlines()]
@@ -72,7 +70,7 @@ def test_cluster_info_has_the_fields_of_redis_in_its_order(redis: SocketTarget, 
     assert fields(ours) == fields(redis)
 
 
-def test_client_list_begins_with_the_fields_of_redis_in_its_order(redis: SocketTarget, ours: SocketTarget) -> None:
+def test_client_list_starts_with_the_redis_fields_in_order(redis: SocketTarget, ours: SocketTarget) -> None:
     def names(target: SocketTarget) -> list[str]:
         [text] = target.run([[b"CLIENT", b"LIST"]])
         return [field.split("=")[0] for field in text.decode().splitlines()[0].split(" ")]
@@ -81,7 +79,7 @@ def test_client_list_begins_with_the_fields_of_redis_in_its_order(redis: SocketT
     assert names(ours)[: len(theirs)] == theirs
 
 
-def test_a_client_that_is_asked_with_is_told_alike(redis: SocketTarget, ours: SocketTarget) -> None:
+def test_client_info_buffer_fields_match_redis(redis: SocketTarget, ours: SocketTarget) -> None:
     """What Redis shows of the client that asks, in one pipeline with what it was answered before."""
 
     def shown(target: SocketTarget) -> dict[str, str]:

@@ -1,7 +1,7 @@
-"""What Redis has since 8.2, to a real redis-server and to respkv: every reply and every error must be equal.
+"""Compares features added in Redis 8.2 and later with a real redis-server. Every reply and error must match.
 
-Only where `redis-server` is 8.8 or later, as Debian's is not: `make test` runs these tests again with a newer one in
-front of `PATH`, where `.ci/redis` has found one.
+Requires `redis-server` 8.8 or later, which is newer than Debian's. The Makefile reruns these tests with a newer server
+first in `PATH` if `.ci/redis` has found one.
 """
 
 from __future__ import annotations
@@ -85,13 +85,13 @@ streams = st.one_of(
 
 @settings(suppress_health_check=list(HealthCheck))
 @given(script=st.lists(strings, max_size=30))
-def test_strings(redis: Target, ours: Target, script: list[Command]) -> None:
+def test_string_commands_match_redis(redis: Target, ours: Target, script: list[Command]) -> None:
     assert_same(redis, ours, script)
 
 
 @settings(suppress_health_check=list(HealthCheck))
 @given(script=st.lists(streams, max_size=40))
-def test_streams(redis: Target, ours: Target, script: list[Command]) -> None:
+def test_stream_commands_match_redis(redis: Target, ours: Target, script: list[Command]) -> None:
     assert_same(redis, ours, script)
 
 
@@ -108,7 +108,7 @@ lag_changes = st.one_of(
 
 @settings(suppress_health_check=list(HealthCheck))
 @given(changes=st.lists(lag_changes, max_size=20))
-def test_lag_of_a_group(redis: Target, ours: Target, changes: list[Command]) -> None:
+def test_consumer_group_lag_matches_redis(redis: Target, ours: Target, changes: list[Command]) -> None:
     script = [b"XGROUP CREATE s g 0 MKSTREAM".split(), b"XGROUP CREATECONSUMER s g c".split()]
     for change in changes:
         script += [change, b"XINFO GROUPS s".split()]

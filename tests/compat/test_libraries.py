@@ -1,4 +1,4 @@
-"""Libraries that keep their data in Redis, each doing its ordinary job on respkv: caches, sessions, locks, limits."""
+"""Runs Redis-backed libraries on respkv: caches, sessions, locks and rate limiters."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def django_cache(node: NodeProcess) -> Iterator[DjangoCache]:
     cache.close()
 
 
-def test_the_cache_of_django_keeps_values_and_their_time(django_cache: DjangoCache, node: NodeProcess) -> None:
+def test_django_cache_stores_values_and_their_ttl(django_cache: DjangoCache, node: NodeProcess) -> None:
     cache = django_cache
     cache.set("page", {"title": "Home", "tags": [1, 2.5, None]})
     assert cache.get("page") == {"title": "Home", "tags": [1, 2.5, None]}
@@ -58,7 +58,7 @@ def test_the_cache_of_django_keeps_values_and_their_time(django_cache: DjangoCac
     assert cache.delete("lazy") is False
 
 
-def test_the_cache_of_django_does_many_at_once_and_counts(node: NodeProcess) -> None:
+def test_django_cache_supports_bulk_operations_and_counters(node: NodeProcess) -> None:
     """`set_many` is one transaction: with several shards its keys need a hash tag."""
     url = f"redis://127.0.0.1:{node.port}"
     with pytest.raises(ResponseError, match="same slot"):
@@ -85,7 +85,7 @@ def test_the_cache_of_django_does_many_at_once_and_counts(node: NodeProcess) -> 
     cache.close()
 
 
-def test_sessions_of_django_in_its_cache(node: NodeProcess) -> None:
+def test_django_sessions_work_with_the_cache_backend(node: NodeProcess) -> None:
     backend = "django.core.cache.backends.redis.RedisCache"
     location = f"redis://127.0.0.1:{node.port}"
     if not django_settings.configured:
@@ -109,7 +109,7 @@ def test_sessions_of_django_in_its_cache(node: NodeProcess) -> None:
 # --- cachelib and aiocache ---
 
 
-def test_the_cache_of_cachelib(node: NodeProcess) -> None:
+def test_cachelib_works(node: NodeProcess) -> None:
     cache = CachelibCache("127.0.0.1", node.port, default_timeout=100, key_prefix="app:")
     assert cache.set("key", {"a": 1})
     assert cache.get("key") == {"a": 1}
@@ -128,7 +128,7 @@ def test_the_cache_of_cachelib(node: NodeProcess) -> None:
         assert client.keys() == [b"not of the application"]
 
 
-def test_the_cache_of_aiocache(node: NodeProcess) -> None:
+def test_aiocache_works(node: NodeProcess) -> None:
     async def job() -> None:
         cache = RedisCache(
             endpoint="127.0.0.1", port=node.port, namespace="app:", serializer=JsonSerializer(), pool_max_size=60,
@@ -170,7 +170,7 @@ class SimpleLock:
             self.client.delete(self.name)
 
 
-def test_a_lock_lets_in_one_at_a_time_whatever_node_they_ask(cluster: TestCluster) -> None:
+def test_a_lock_is_mutually_exclusive_across_nodes(cluster: TestCluster) -> None:
     inside, most, entries = 0, 0, 0
     guard = threading.Lock()
 
@@ -206,7 +206,7 @@ def rate_limited(client: Any, user: str, limit: int, window_s: int) -> bool:
     return bool(count > limit)
 
 
-def test_a_rate_limiter_over_all_nodes_lets_pass_what_it_should(cluster: TestCluster) -> None:
+def test_a_rate_limiter_enforces_its_limit_across_nodes(cluster: TestCluster) -> None:
     clients = [node.client() for node in cluster.nodes]
     passed = [not rate_limited(clients[number % 3], "ann", 10, 100) for number in range(30)]
     assert passed == [True] * 10 + [False] * 20

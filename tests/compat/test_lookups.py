@@ -1,4 +1,4 @@
-"""keyspace_hits and keyspace_misses count the keys that Redis counts: looked for in order to be read, each once."""
+"""keyspace_hits and keyspace_misses count as in Redis: once for each key that is looked up for reading."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def counted(
 
 
 @pytest.mark.parametrize("run", [alone, in_a_transaction, in_a_transaction_that_writes])
-def test_hits_and_misses_are_those_of_redis(
+def test_hits_and_misses_match_redis(
     redis_port: int, single: NodeProcess, cluster: TestCluster, run: Callable[[redis.Redis, str], None]
 ) -> None:
     with redis.Redis(port=redis_port, single_connection_client=True) as real:
@@ -79,7 +79,7 @@ def test_hits_and_misses_are_those_of_redis(
                     client.close()
 
 
-def test_a_long_value_is_a_hit_like_any_other(single: NodeProcess) -> None:
+def test_a_large_value_counts_as_a_normal_hit(single: NodeProcess) -> None:
     with single.client() as client:
         client.set("long", LONG)
         before = client.info("stats")

@@ -1,4 +1,4 @@
-"""Messages and caches with clients as they are: redis-py in its forms and redis-cli, against every node."""
+"""Tests Pub/Sub and client-side caching with unmodified redis-py and redis-cli against every node."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def subscribed(node: NodeProcess, stack: ExitStack, protocol: int, **channels: A
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_every_node_hears_every_node(cluster: TestCluster, protocol: int) -> None:
+def test_messages_from_any_node_reach_subscribers_on_every_node(cluster: TestCluster, protocol: int) -> None:
     with ExitStack() as stack:
         listeners = [subscribed(node, stack, protocol, channel="news", pattern="n*") for node in cluster.nodes]
         for number, node in enumerate(cluster.nodes):
@@ -58,7 +58,7 @@ def test_every_node_hears_every_node(cluster: TestCluster, protocol: int) -> Non
             assert [message["data"] for message in messages if message["type"] == "pmessage"] == [b"0", b"1", b"2"]
 
 
-def test_asyncio_clients_publish_and_listen(cluster: TestCluster) -> None:
+def test_asyncio_clients_publish_and_subscribe(cluster: TestCluster) -> None:
     async def talk() -> list[bytes]:
         heard: list[bytes] = []
         async with redis.asyncio.Redis(port=cluster.nodes[0].port) as client, client.pubsub() as pubsub:
@@ -93,7 +93,7 @@ def test_a_cluster_client_uses_shard_channels(cluster: TestCluster) -> None:
         pubsub.close()
 
 
-def test_expiry_is_told_to_those_who_listen_on_any_node(cluster: TestCluster) -> None:
+def test_expiry_events_reach_subscribers_on_any_node(cluster: TestCluster) -> None:
     with ExitStack() as stack:
         for node in cluster.nodes:
             node.call("CONFIG", "SET", "notify-keyspace-events", "Ex")
@@ -108,7 +108,7 @@ def test_expiry_is_told_to_those_who_listen_on_any_node(cluster: TestCluster) ->
             node.call("CONFIG", "SET", "notify-keyspace-events", "")
 
 
-def test_a_miss_is_told_wherever_the_key_was_asked_for(cluster: TestCluster) -> None:
+def test_keymiss_events_are_sent_whichever_node_was_queried(cluster: TestCluster) -> None:
     keys = {f"absent-{number}".encode() for number in range(9)}
     with ExitStack() as stack:
         for node in cluster.nodes:
@@ -137,7 +137,9 @@ def caches(cluster: TestCluster) -> Iterator[list[redis.Redis]]:
         yield [stack.enter_context(caching(node)) for node in cluster.nodes]
 
 
-def test_a_cache_on_any_node_follows_writes_on_any_other(cluster: TestCluster, caches: list[redis.Redis]) -> None:
+def test_a_client_cache_on_any_node_is_invalidated_by_writes_on_any_other(
+    cluster: TestCluster, caches: list[redis.Redis]
+) -> None:
     keys = [f"key-{number}" for number in range(12)]
     with ExitStack() as stack:
         writers = [stack.enter_context(node.client()) for node in cluster.nodes]
@@ -151,7 +153,7 @@ def test_a_cache_on_any_node_follows_writes_on_any_other(cluster: TestCluster, c
         assert cache.get_cache().size == len(keys)  # type: ignore[union-attr]
 
 
-def test_what_is_cached_is_not_asked_again(cluster: TestCluster, caches: list[redis.Redis]) -> None:
+def test_cached_values_are_not_fetched_again(cluster: TestCluster, caches: list[redis.Redis]) -> None:
     node, cache = cluster.nodes[1], caches[1]
     with node.client() as client:
         client.set("key", "value")
@@ -165,7 +167,7 @@ def test_what_is_cached_is_not_asked_again(cluster: TestCluster, caches: list[re
         wait_until(lambda: cache.get("key") is None, "the flush was told")
 
 
-def test_no_cache_stays_stale_through_changes_of_leaders(tmp_path: Path) -> None:
+def test_no_client_cache_stays_stale_across_leader_changes(tmp_path: Path) -> None:
     """Leaders die and come back, frozen ones go on: at the end of it every cache follows every write."""
     with running_cluster(tmp_path) as cluster, ExitStack() as stack:
         cluster.wait_home()
@@ -195,7 +197,7 @@ def test_no_cache_stays_stale_through_changes_of_leaders(tmp_path: Path) -> None
 # --- redis-cli
 
 
-def test_redis_cli_listens_and_monitors(cluster: TestCluster) -> None:
+def test_redis_cli_subscribes_and_monitors(cluster: TestCluster) -> None:
     node = cluster.nodes[0]
     commands = (["SUBSCRIBE", "news"], ["MONITOR"])
     processes = [

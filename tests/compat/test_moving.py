@@ -1,4 +1,4 @@
-"""`respkv import`, `export` and `compare` with a real redis-server: everything comes over, and nothing is lost."""
+"""Tests `respkv import`, `export` and `compare` with a real redis-server. All data must transfer without loss."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def fill(client: redis.Redis) -> None:
     pipeline.execute()
 
 
-def test_a_file_comes_and_goes(
+def test_an_rdb_file_round_trips_through_import_and_export(
     server: respkv.Server, ours: redis.Redis, theirs: redis.Redis, redis_port: int, tmp_path: Path
 ) -> None:
     fill(theirs)
@@ -114,7 +114,7 @@ def test_a_file_comes_and_goes(
         assert run("compare", f"redis://127.0.0.1:{port}", "--url", server.url) == "no difference\n"
 
 
-def test_a_file_goes_through_pipes(server: respkv.Server, ours: redis.Redis) -> None:
+def test_import_and_export_work_through_pipes(server: respkv.Server, ours: redis.Redis) -> None:
     fill(ours)
     command = [sys.executable, "-m", "respkv"]
     done = subprocess.run([*command, "export", "--url", server.url], cwd=ROOT, capture_output=True, check=True)
@@ -143,7 +143,7 @@ def fill_large(client: redis.Redis, last: str) -> None:
     pipeline.execute()
 
 
-def test_large_values_are_compared_in_pieces(
+def test_large_values_are_compared_in_chunks(
     server: respkv.Server, ours: redis.Redis, theirs: redis.Redis, redis_port: int
 ) -> None:
     source = f"redis://127.0.0.1:{redis_port}"
@@ -165,7 +165,7 @@ def test_large_values_are_compared_in_pieces(
     assert sorted(differing[:-1]) == sorted(f"{name} (database 0): different value" for name in names)
 
 
-def test_what_is_written_meanwhile_comes_over(
+def test_writes_during_the_import_are_replicated(
     server: respkv.Server, ours: redis.Redis, theirs: redis.Redis, redis_port: int
 ) -> None:
     fill(theirs)
@@ -200,7 +200,7 @@ def test_what_is_written_meanwhile_comes_over(
     assert run("compare", f"redis://127.0.0.1:{redis_port}", "--url", server.url) == "no difference\n"
 
 
-def test_a_cluster_comes_over(server: respkv.Server, ours: redis.Redis, tmp_path: Path) -> None:
+def test_a_redis_cluster_is_imported(server: respkv.Server, ours: redis.Redis, tmp_path: Path) -> None:
     with running_redis(tmp_path, "--cluster-enabled", "yes", "--cluster-port", str(free_ports(1))) as port:
         client = redis.Redis(port=port)
         client.execute_command("CLUSTER ADDSLOTSRANGE 0 16383")
@@ -209,7 +209,7 @@ def test_a_cluster_comes_over(server: respkv.Server, ours: redis.Redis, tmp_path
     assert ours.get("a") == b"1"
 
 
-def test_what_is_no_file_of_redis_is_refused(server: respkv.Server, theirs: redis.Redis, tmp_path: Path) -> None:
+def test_a_file_that_is_not_rdb_is_rejected(server: respkv.Server, theirs: redis.Redis, tmp_path: Path) -> None:
     theirs.set("a", "x" * 100)
     theirs.save()
     data = Path(theirs.config_get("dir")["dir"], theirs.config_get("dbfilename")["dbfilename"]).read_bytes()
@@ -263,7 +263,7 @@ def test_all_masters_of_a_cluster_are_compared(server: respkv.Server, ours: redi
         assert ours.dbsize() == 90
 
 
-def test_what_is_not_followed_any_more_is_told(server: respkv.Server, ours: redis.Redis, tmp_path: Path) -> None:
+def test_an_import_reports_that_it_lost_its_source(server: respkv.Server, ours: redis.Redis, tmp_path: Path) -> None:
     with running_redis(tmp_path) as port:
         redis.Redis(port=port).set("a", "1")
         process = respkv_command("import", f"redis://127.0.0.1:{port}", "--url", server.url)
@@ -299,7 +299,7 @@ def test_ctrl_c_loses_no_write(
     assert ours.llen("log") == 20_000
 
 
-def test_no_room_for_temporary_files_ends_it(
+def test_no_space_for_temporary_files_ends_with_an_error(
     server: respkv.Server, ours: redis.Redis, theirs: redis.Redis, redis_port: int, tmp_path: Path
 ) -> None:
     source = f"redis://127.0.0.1:{redis_port}"
@@ -323,7 +323,7 @@ def test_no_room_for_temporary_files_ends_it(
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_an_export_that_is_ended_leaves_nothing(tmp_path: Path, number: signal.Signals) -> None:
+def test_an_interrupted_export_leaves_no_files(tmp_path: Path, number: signal.Signals) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"127.0.0.1:{silent.getsockname()[1]}"
         process = subprocess.Popen(

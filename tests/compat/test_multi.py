@@ -1,4 +1,4 @@
-"""MULTI at a node: replies as redis-server gives them byte by byte, and what only respkv has to decide."""
+"""Tests MULTI on a node: byte-for-byte equality with redis-server, and behavior that is specific to respkv."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def one_reply(wire: Wire) -> bytes:
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("pipelined", [False, True], ids=["one by one", "pipelined"])
 @pytest.mark.parametrize("conversation", CONVERSATIONS.strip().splitlines())
-def test_replies_are_those_of_redis(ports: tuple[int, int], conversation: str, protocol: int, pipelined: bool) -> None:
+def test_replies_match_redis(ports: tuple[int, int], conversation: str, protocol: int, pipelined: bool) -> None:
     theirs, ours = (
         without_what_differs(replies(port, conversation.split(" | "), protocol, pipelined=pipelined)) for port in ports
     )
@@ -133,7 +133,7 @@ def without_what_differs(found: list[bytes]) -> list[bytes]:
     return [reply.partition(b"version")[0] if b"modules" in reply else reply for reply in found]
 
 
-def test_every_word_of_the_family_is_in_the_table_as_redis_has_it() -> None:
+def test_transaction_commands_are_in_the_transaction_category() -> None:
     for name in (b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"UNWATCH"):
         assert "transaction" in COMMANDS[name].categories
 
@@ -148,7 +148,7 @@ def far_apart() -> list[str]:
     return [found[shard] for shard in range(3)]
 
 
-def test_keys_of_several_shards_are_refused_and_nothing_is_done(node: int) -> None:
+def test_a_cross_shard_transaction_is_rejected_without_effect(node: int) -> None:
     with Wire(node) as wire:
         wire("FLUSHALL")
         assert wire("MULTI") == b"OK"
@@ -159,7 +159,7 @@ def test_keys_of_several_shards_are_refused_and_nothing_is_done(node: int) -> No
         assert str(wire("EXEC")) == "ERR EXEC without MULTI"
 
 
-def test_a_command_with_keys_of_several_shards_is_refused_when_it_comes(node: int) -> None:
+def test_a_cross_shard_command_is_rejected_when_queued(node: int) -> None:
     with Wire(node) as wire:
         wire("MULTI")
         first, second, _ = far_apart()
@@ -167,7 +167,7 @@ def test_a_command_with_keys_of_several_shards_is_refused_when_it_comes(node: in
         assert str(wire("EXEC")).startswith("EXECABORT")
 
 
-def test_hash_tags_keep_keys_together(node: int) -> None:
+def test_hash_tags_colocate_keys(node: int) -> None:
     with Wire(node) as wire:
         wire("MULTI")
         for number in range(50):
@@ -175,7 +175,7 @@ def test_hash_tags_keep_keys_together(node: int) -> None:
         assert wire("EXEC") == [b"OK"] * 50
 
 
-def test_watched_keys_are_where_the_others_are(node: int) -> None:
+def test_watched_keys_must_be_on_the_shard_of_the_transaction(node: int) -> None:
     first, second, _ = far_apart()
     with Wire(node) as wire:
         assert wire(f"WATCH {first} {second}") == b"OK"
@@ -200,7 +200,7 @@ def test_keys_of_all_shards_can_be_watched_for_a_transaction_without_keys(node: 
         assert wire("CLIENT GETNAME") == (None if touched else b"done")
 
 
-def test_commands_about_all_keys_see_what_the_transaction_did(node: int) -> None:
+def test_keyspace_wide_commands_see_the_writes_of_the_transaction(node: int) -> None:
     first, second, _third = far_apart()
     with Wire(node) as wire:
         wire("FLUSHALL")
@@ -220,7 +220,7 @@ def test_commands_about_all_keys_see_what_the_transaction_did(node: int) -> None
         assert one_reply(wire) == b"$-1\r\n"
 
 
-def test_what_is_called_off_flushes_no_shard(node: int) -> None:
+def test_an_aborted_transaction_flushes_no_shard(node: int) -> None:
     first, second, third = far_apart()
     with Wire(node) as wire:
         for key in far_apart():
@@ -236,7 +236,7 @@ def test_what_is_called_off_flushes_no_shard(node: int) -> None:
 # --- the cluster view ---
 
 
-def test_the_cluster_view_wants_one_slot(node: int) -> None:
+def test_the_cluster_view_requires_a_single_slot(node: int) -> None:
     together = [key for key in (f"k{number}" for number in range(100)) if slot_of(key.encode()) % 2]
     with Wire(node + 1000) as wire:
         assert str(wire(f"WATCH {together[0]} {together[1]}")).startswith("CROSSSLOT")
@@ -250,7 +250,7 @@ def test_the_cluster_view_wants_one_slot(node: int) -> None:
         assert wire("EXEC") == [b"OK", b"OK"]
 
 
-def test_the_cluster_view_sends_elsewhere_what_is_led_elsewhere(tmp_path: Path) -> None:
+def test_the_cluster_view_redirects_to_the_leader(tmp_path: Path) -> None:
     with respkv_cluster(tmp_path, 3, shards=3, replicas=3) as ports, Wire(ports[0] + 1000) as wire:
         moved = next(k for k in far_apart() if str(wire(f"GET {k}")).startswith("MOVED"))
         stays = next(k for k in far_apart() if not str(wire(f"GET {k}")).startswith("MOVED"))
@@ -272,7 +272,7 @@ def test_the_cluster_view_sends_elsewhere_what_is_led_elsewhere(tmp_path: Path) 
 # --- what clients see of each other, limits ---
 
 
-def test_another_client_stops_it(node: int) -> None:
+def test_a_write_by_another_client_aborts_the_transaction(node: int) -> None:
     with Wire(node) as wire, Wire(node) as other:
         wire("SET k 1")
         wire("WATCH k")
@@ -285,7 +285,7 @@ def test_another_client_stops_it(node: int) -> None:
         assert wire("GET k") == b"1"
 
 
-def test_what_was_written_before_in_the_same_pipeline_is_what_is_watched(node: int) -> None:
+def test_watch_sees_earlier_writes_of_the_same_pipeline(node: int) -> None:
     with Wire(node) as wire:
         for _ in range(20):
             wire.send("SET k 1", "INCR k", "WATCH k", "MULTI", "INCR k", "EXEC", "GET k")
@@ -293,7 +293,7 @@ def test_what_was_written_before_in_the_same_pipeline_is_what_is_watched(node: i
             assert found[-2:] == [b"*1\r\n:3\r\n", b"$1\r\n3\r\n"]
 
 
-def test_client_list_tells_who_is_in_a_transaction(node: int) -> None:
+def test_client_list_shows_transaction_state(node: int) -> None:
     with Wire(node) as wire, Wire(node) as other:
         wire("CLIENT SETNAME it")
 
@@ -315,7 +315,7 @@ def test_client_list_tells_who_is_in_a_transaction(node: int) -> None:
         assert (line()["multi"], line()["watch"], line()["flags"]) == ("-1", "0", "N")
 
 
-def test_commands_count_when_they_are_run(node: int) -> None:
+def test_queued_commands_are_counted_when_executed(node: int) -> None:
     def calls(wire: Wire, name: str) -> int:
         for text in bytes(wire("INFO commandstats")).decode().splitlines():  # type: ignore[call-overload]
             if text.startswith(f"cmdstat_{name}:"):
@@ -336,7 +336,7 @@ def test_commands_count_when_they_are_run(node: int) -> None:
         assert (calls(other, "strlen"), calls(other, "echo")) == (before[0] + 1, before[1] + 1)
 
 
-def test_what_is_queued_is_bounded(node: int) -> None:
+def test_the_transaction_queue_is_bounded(node: int) -> None:
     with Wire(node) as wire:
         wire("MULTI")
         with contextlib.suppress(ConnectionError):  # it may close before all is sent
@@ -344,7 +344,7 @@ def test_what_is_queued_is_bounded(node: int) -> None:
         assert wire.rest().count(b"QUEUED") < 4  # until the server closes the connection
 
 
-def test_a_transaction_that_is_too_large_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_oversized_transaction_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     queue = Transaction()
     monkeypatch.setattr("respkv.server.session.transaction.COMMANDS_MAX", 2)
     ping = Request(COMMANDS[b"PING"], [b"PING"])
@@ -357,7 +357,7 @@ def test_a_transaction_that_is_too_large_is_refused(monkeypatch: pytest.MonkeyPa
     assert (queue.aborted, queue.requests, queue.bytes) == (True, [], 0)
 
 
-def test_what_one_client_watches_is_bounded(node: int) -> None:
+def test_watched_keys_per_client_are_bounded(node: int) -> None:
     with Wire(node) as wire:
         keys = [b"%d" % number for number in range(WATCHED_MAX)]
         assert wire([b"WATCH", *keys]) == b"OK"
@@ -365,7 +365,7 @@ def test_what_one_client_watches_is_bounded(node: int) -> None:
         assert wire("WATCH 1 2 3") == b"OK"
 
 
-def test_a_key_that_is_too_long_spoils_it(node: int) -> None:
+def test_an_oversized_key_aborts_the_transaction(node: int) -> None:
     with Wire(node) as wire:
         wire("MULTI")
         assert "key" in str(wire([b"GET", bytes(65_537)]))

@@ -1,6 +1,6 @@
-"""JavaScript clients, each doing its ordinary job, as the programs in `node/` say.
+"""Runs the JavaScript client programs in `node/`.
 
-They need node and what `.ci/node` installs; what is missing is named by the skipped tests.
+They require node and the packages that `.ci/node` installs. A skipped test names what is missing.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ PROGRAMS = Path(__file__).with_name("node")
 
 
 @pytest.mark.parametrize("name", ["ioredis", "node-redis", "keyv", "connect-redis"])
-def test_a_javascript_client_does_its_job(cluster: TestCluster, name: str) -> None:
+def test_a_javascript_client_works(cluster: TestCluster, name: str) -> None:
     node = shutil.which("node")
     if node is None:
         pytest.skip(f"node is not in PATH: {name} was not run")

@@ -1,4 +1,4 @@
-"""Keyspace notifications: Redis's events for Redis's commands, for whoever wants them and for nobody else."""
+"""Keyspace notifications emit the same events as Redis, and only to clients that subscribed to them."""
 
 from __future__ import annotations
 
@@ -138,17 +138,17 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[int]]:
 
 
 @pytest.mark.parametrize("flags", ["KEA", "Ex", "Kg", "E$", "KEm", "KAm"])
-def test_the_events_are_those_of_redis_in_the_same_order(port: int, original: int, flags: str) -> None:
+def test_events_and_their_order_match_redis(port: int, original: int, flags: str) -> None:
     assert events_of(port, flags, COMMANDS) == events_of(original, flags, COMMANDS)
 
 
-def test_a_key_is_new_when_it_was_not_there(port: int) -> None:
+def test_the_new_event_fires_only_for_a_key_that_did_not_exist(port: int) -> None:
     commands = ["SET a 1", "SET a 2", "DEL a", "INCR a", "MSET a 1 b{a} 1", "RENAME a c{a}", "GETDEL c{a}"]
     commands.append("SETNX c{a} 1")
     assert [key for _, key in events_of(port, "En", commands)] == [b"a", b"a", b"b{a}", b"c{a}", b"c{a}"]
 
 
-def test_plain_sets_of_one_batch_are_told_of_one_by_one(port: int) -> None:
+def test_each_plain_set_in_a_batch_emits_its_own_event(port: int) -> None:
     with Wire(port) as wire:
         wire("FLUSHALL")
         wire("CONFIG SET notify-keyspace-events KE$n")
@@ -161,7 +161,7 @@ def test_plain_sets_of_one_batch_are_told_of_one_by_one(port: int) -> None:
         ]  # fmt: skip
 
 
-def test_expired_keys_are_told_of_when_they_are_removed(port: int) -> None:
+def test_expired_events_fire_when_keys_are_removed(port: int) -> None:
     with Wire(port) as wire:
         wire("CONFIG SET notify-keyspace-events Ex")
         listener = Listener(port)
@@ -169,7 +169,7 @@ def test_expired_keys_are_told_of_when_they_are_removed(port: int) -> None:
         assert listener.wire.reply() == [b"pmessage", b"__key*", b"__keyevent@0__:expired", b"soon"]
 
 
-def test_evicted_keys_are_told_of_as_such(tmp_path: Path) -> None:
+def test_evicted_keys_emit_evicted_events(tmp_path: Path) -> None:
     shard = OneShard(tmp_path)
     shard("SET a 1")
     shard.db.observer = observer = Observer()
@@ -180,7 +180,7 @@ def test_evicted_keys_are_told_of_as_such(tmp_path: Path) -> None:
     assert observer.writers == {b"a": b""}
 
 
-def test_off_tells_nobody_anything(port: int) -> None:
+def test_disabled_notifications_emit_nothing(port: int) -> None:
     with Wire(port) as wire:
         wire([b"CONFIG", b"SET", b"notify-keyspace-events", b""])
         listener = Listener(port)
@@ -198,7 +198,7 @@ def wait_for_peers(wire: Wire, nodes: list[int]) -> None:
             assert subscriber.reply() == [b"message", b"barrier", b"x"]
 
 
-def test_a_node_tells_its_clients_of_all_keys_whoever_leads_them_and_others_nothing(nodes: list[int]) -> None:
+def test_events_for_all_shards_are_sent_only_on_the_node_that_enabled_them(nodes: list[int]) -> None:
     with Wire(nodes[0]) as wire, Wire(nodes[2]) as writer:
         wire("CONFIG SET notify-keyspace-events E$")
         wait_for_peers(wire, nodes)
@@ -213,7 +213,7 @@ def test_a_node_tells_its_clients_of_all_keys_whoever_leads_them_and_others_noth
         wire([b"CONFIG", b"SET", b"notify-keyspace-events", b""])
 
 
-def test_clients_of_the_cluster_view_hear_of_the_keys_that_their_node_leads(nodes: list[int]) -> None:
+def test_cluster_view_clients_get_events_for_the_keys_their_node_leads(nodes: list[int]) -> None:
     """As from the nodes of a Redis Cluster: who listens to all of them hears each event once."""
     wires = [Wire(port) for port in nodes]
     for wire in wires:
@@ -230,7 +230,7 @@ def test_clients_of_the_cluster_view_hear_of_the_keys_that_their_node_leads(node
         wire([b"CONFIG", b"SET", b"notify-keyspace-events", b""])
 
 
-def test_events_outlive_a_change_of_leaders(tmp_path: Path) -> None:
+def test_events_continue_after_a_leader_change(tmp_path: Path) -> None:
     with respkv_cluster(tmp_path, 2, shards=1, replicas=2) as ports, Wire(ports[0]) as first, Wire(ports[1]) as second:
         first("CONFIG SET notify-keyspace-events E$")
         listener = Listener(ports[0])
@@ -244,10 +244,10 @@ def test_events_outlive_a_change_of_leaders(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "shown"), [("gKE", "gKE"), ("$lshzxeKE", "$lshzxeKE"), ("KA", "AK"), ("EA", "AE"), ("g$lshzxetd", "A")]
 )
-def test_flags_are_shown_as_redis_shows_them(text: str, shown: str) -> None:
+def test_flags_are_formatted_as_in_redis(text: str, shown: str) -> None:
     assert events(text) == shown
 
 
-def test_unknown_flags_are_refused() -> None:
+def test_unknown_flags_are_rejected() -> None:
     with pytest.raises(ValueError, match="Invalid event class"):
         events("KEq")

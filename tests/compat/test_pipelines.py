@@ -1,5 +1,4 @@
-"""Random pipelines of commands of all kinds get from respkv, through every node, the replies that redis-server gives to
-the same commands one by one."""
+"""Random pipelines, sent through any node, get the replies that redis-server gives to the unpipelined commands."""
 
 from __future__ import annotations
 
@@ -188,18 +187,16 @@ def check(redis_port: int, node: NodeProcess, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(SEED, SEED + 3))
-def test_pipelines_are_answered_like_single_commands(redis_port: int, one_shard: TestCluster, seed: int) -> None:
+def test_pipelined_replies_match_unpipelined_ones(redis_port: int, one_shard: TestCluster, seed: int) -> None:
     check(redis_port, one_shard.nodes[seed % 2], seed)
 
 
 @pytest.mark.parametrize("seed", range(SEED, SEED + 3))
-def test_pipelines_over_shards_are_answered_like_single_commands(
-    redis_port: int, cluster: TestCluster, seed: int
-) -> None:
+def test_cross_shard_pipelined_replies_match_unpipelined_ones(redis_port: int, cluster: TestCluster, seed: int) -> None:
     check(redis_port, cluster.nodes[seed % 3], seed)
 
 
-def test_errors_name_keys_of_other_databases_as_clients_do(redis_port: int, one_shard: TestCluster) -> None:
+def test_errors_show_keys_without_the_database_prefix(redis_port: int, one_shard: TestCluster) -> None:
     redis, ours = SocketTarget(redis_port), SocketTarget(one_shard.nodes[0].port)
     asked = [
         b"XPENDING s g", b"XPENDING s g - + 1", b"XCLAIM s g a 0 1", b"XAUTOCLAIM s g a 0 0",

@@ -1,4 +1,4 @@
-"""Pub/Sub and the commands that act on connections, on the wire: as Redis has them, on one node and over several."""
+"""Tests Pub/Sub and connection commands at the protocol level for Redis compatibility, on one node and a cluster."""
 
 from __future__ import annotations
 
@@ -371,7 +371,7 @@ def _rest(wire: Wire, wanted: int) -> bytes:
 
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("name", SESSIONS)
-def test_a_session_is_answered_byte_for_byte_as_by_redis(port: int, original: int, name: str, protocol: int) -> None:
+def test_a_session_matches_redis_byte_for_byte(port: int, original: int, name: str, protocol: int) -> None:
     expected = transcript(original, SESSIONS[name], protocol)
     assert transcript(port, SESSIONS[name], protocol, expected) == expected
 
@@ -379,7 +379,7 @@ def test_a_session_is_answered_byte_for_byte_as_by_redis(port: int, original: in
 # --- order, and the ends of things
 
 
-def test_who_begins_to_cache_in_a_transaction_trusts_nothing_read_there(wire: Wire, port: int) -> None:
+def test_enabling_tracking_in_a_transaction_invalidates_everything_read_there(wire: Wire, port: int) -> None:
     wire.raw("HELLO 3")
     wire.send("MULTI", "CLIENT TRACKING ON", "GET k", "EXEC")
     assert b"invalidate\r\n_\r\n" in wire.raw("PING")
@@ -399,7 +399,7 @@ def test_pipelined_commands_and_messages_keep_their_order(wire: Wire, port: int)
     assert order == sorted(order)
 
 
-def test_a_message_waits_for_the_replies_before_it(port: int) -> None:
+def test_a_message_is_sent_after_earlier_replies(port: int) -> None:
     """A client that caches must hear a value before it hears that it has changed."""
     with Wire(port) as reader, Wire(port) as writer:
         reader.raw("HELLO 3")
@@ -416,7 +416,7 @@ def test_a_message_waits_for_the_replies_before_it(port: int) -> None:
         assert last_invalidation > last_reply
 
 
-def test_who_leaves_is_counted_no_more(port: int, wire: Wire) -> None:
+def test_a_disconnected_subscriber_is_not_counted(port: int, wire: Wire) -> None:
     with Wire(port) as other:
         other("SUBSCRIBE a")
         assert wire("PUBLISH a x") == 1
@@ -426,7 +426,7 @@ def test_who_leaves_is_counted_no_more(port: int, wire: Wire) -> None:
     assert b"pubsub_channels:0\r\n" in bytes(wire("INFO stats"))  # type: ignore[call-overload]
 
 
-def test_channels_and_messages_are_any_bytes(port: int, wire: Wire) -> None:
+def test_channels_and_messages_are_binary_safe(port: int, wire: Wire) -> None:
     with Wire(port) as other:
         channel, message = bytes(range(256)), b"\r\n\0" * 10
         other([b"SUBSCRIBE", channel])
@@ -437,7 +437,7 @@ def test_channels_and_messages_are_any_bytes(port: int, wire: Wire) -> None:
 # --- all nodes
 
 
-def test_subscribers_of_any_node_hear_publishers_of_any_node(nodes: list[int]) -> None:
+def test_subscribers_on_any_node_receive_from_publishers_on_any_node(nodes: list[int]) -> None:
     doors = nodes + [port + 1000 for port in nodes]
     subscribers = [Wire(door) for door in doors]
     for number, wire in enumerate(subscribers):
@@ -457,7 +457,7 @@ def test_subscribers_of_any_node_hear_publishers_of_any_node(nodes: list[int]) -
         wire.socket.close()
 
 
-def test_one_publishers_messages_come_in_their_order(nodes: list[int]) -> None:
+def test_messages_of_one_publisher_arrive_in_order(nodes: list[int]) -> None:
     with Wire(nodes[0]) as publisher, Wire(nodes[1]) as subscriber, Wire(nodes[0]) as near:
         subscriber("SUBSCRIBE a")
         near("SUBSCRIBE a")
@@ -467,7 +467,7 @@ def test_one_publishers_messages_come_in_their_order(nodes: list[int]) -> None:
             assert [message[2] for message in messages(wire, 2000)] == [b"%d" % number for number in range(2000)]
 
 
-def test_a_long_message_keeps_its_place(nodes: list[int]) -> None:
+def test_a_large_message_stays_in_order(nodes: list[int]) -> None:
     with Wire(nodes[0]) as publisher, Wire(nodes[1]) as subscriber:
         subscriber("SUBSCRIBE a")
         long = b"x" * (20 << 20)
@@ -475,7 +475,7 @@ def test_a_long_message_keeps_its_place(nodes: list[int]) -> None:
         assert [message[2] for message in messages(subscriber, 3)] == [b"before", long, b"behind"]
 
 
-def test_shard_channels_belong_to_a_node_in_the_cluster_view_alone(nodes: list[int]) -> None:
+def test_shard_channels_are_bound_to_a_node_only_in_the_cluster_view(nodes: list[int]) -> None:
     with Wire(nodes[0]) as any_node:
         slot = any_node("CLUSTER KEYSLOT s")
         assert any_node("SSUBSCRIBE s t") == [b"ssubscribe", b"s", 1]
@@ -491,7 +491,7 @@ def test_shard_channels_belong_to_a_node_in_the_cluster_view_alone(nodes: list[i
         assert error(wire("SSUBSCRIBE s t u v w")).startswith("CROSSSLOT")
 
 
-def test_a_node_that_is_gone_costs_its_subscribers_alone(tmp_path: Path) -> None:
+def test_a_node_failure_affects_only_its_own_subscribers(tmp_path: Path) -> None:
     started = respkv_cluster(tmp_path, 3, shards=1, replicas=3)
     with started as ports, Wire(ports[0]) as publisher, Wire(ports[1]) as near:
         near("SUBSCRIBE a")
@@ -505,7 +505,7 @@ def test_a_node_that_is_gone_costs_its_subscribers_alone(tmp_path: Path) -> None
         assert near.reply() == [b"message", b"a", b"y"]
 
 
-def test_caching_on_any_node_hears_of_writes_on_any_other(nodes: list[int]) -> None:
+def test_tracking_clients_on_any_node_are_invalidated_by_writes_on_any_other(nodes: list[int]) -> None:
     writers = [Wire(port) for port in nodes]
     for port in nodes:
         with Wire(port) as reader:
@@ -525,7 +525,7 @@ def test_caching_on_any_node_hears_of_writes_on_any_other(nodes: list[int]) -> N
         wire.socket.close()
 
 
-def test_own_writes_are_known_in_the_log(nodes: list[int]) -> None:
+def test_noloop_skips_own_writes_on_remote_shards(nodes: list[int]) -> None:
     """NOLOOP, with writes of one and of several keys, of which most are led elsewhere."""
     with Wire(nodes[0]) as reader, Wire(nodes[1]) as writer:
         reader.raw("HELLO 3")
@@ -545,7 +545,7 @@ def test_own_writes_are_known_in_the_log(nodes: list[int]) -> None:
 # --- CLIENT
 
 
-def test_the_list_tells_what_clients_do(port: int, wire: Wire) -> None:
+def test_client_list_shows_subscription_tracking_and_monitor_state(port: int, wire: Wire) -> None:
     with Wire(port) as listener, Wire(port) as cacher, Wire(port) as watcher:
         number = listener("CLIENT ID")
         listener.raw("PING")
@@ -567,13 +567,13 @@ def test_the_list_tells_what_clients_do(port: int, wire: Wire) -> None:
         assert listener.rest().replace(all_stale, b"") == b""
 
 
-def test_replies_are_left_out_in_the_middle_of_a_pipeline(wire: Wire) -> None:
+def test_replies_can_be_suppressed_in_the_middle_of_a_pipeline(wire: Wire) -> None:
     wire.send("SET k 1", "CLIENT REPLY SKIP", "INCR k", "INCR k", "CLIENT REPLY OFF", "INCR k", "GET k", "NONSENSE",
               "CLIENT REPLY ON", "GET k")  # fmt: skip
     assert wire.raw("PING") == b"+OK\r\n:3\r\n+OK\r\n$1\r\n4\r\n+PONG\r\n"
 
 
-def test_a_pause_of_writes_puts_off_writes_and_what_is_behind_them(port: int, wire: Wire) -> None:
+def test_a_write_pause_delays_writes_and_the_commands_after_them(port: int, wire: Wire) -> None:
     with Wire(port) as writer, Wire(port) as reader, Wire(port) as publisher:
         wire("SET k 0")
         assert wire("CLIENT PAUSE 100000 WRITE") == b"OK"
@@ -589,7 +589,7 @@ def test_a_pause_of_writes_puts_off_writes_and_what_is_behind_them(port: int, wi
         assert publisher.reply() == 0
 
 
-def test_a_pause_of_writes_lets_scripts_run_that_say_that_they_only_read(port: int, wire: Wire) -> None:
+def test_a_write_pause_allows_scripts_declared_read_only(port: int, wire: Wire) -> None:
     says, silent = b"#!lua flags=no-writes\nreturn 1", b"return 2"
     declared = b"function_name='f', callback=function() return 3 end, flags={'no-writes'}"
     sha = wire([b"SCRIPT", b"LOAD", says])
@@ -609,7 +609,7 @@ def test_a_pause_of_writes_lets_scripts_run_that_say_that_they_only_read(port: i
         assert (held.reply(), counts.reply()) == (2, 1)
 
 
-def test_a_script_that_becomes_known_during_a_pause_does_not_wait_for_its_end(port: int, wire: Wire) -> None:
+def test_a_read_only_script_loaded_during_a_pause_runs_without_waiting(port: int, wire: Wire) -> None:
     """As one that was loaded by way of another node a moment ago."""
     script = b"#!lua flags=no-writes\nreturn 4"
     wire("SCRIPT FLUSH")
@@ -622,7 +622,7 @@ def test_a_script_that_becomes_known_during_a_pause_does_not_wait_for_its_end(po
     assert wire("CLIENT UNPAUSE") == b"OK"
 
 
-def test_a_pause_of_writes_puts_off_transactions_that_write(port: int, wire: Wire) -> None:
+def test_a_write_pause_delays_transactions_that_write(port: int, wire: Wire) -> None:
     with Wire(port) as writer, Wire(port) as reader:
         for other, command in ((writer, "SET k 1"), (reader, "GET k")):
             other.send("MULTI", command)
@@ -636,7 +636,7 @@ def test_a_pause_of_writes_puts_off_transactions_that_write(port: int, wire: Wir
         assert writer.reply() == [b"OK"]
 
 
-def test_a_pause_of_everything_ends_by_itself(port: int, wire: Wire) -> None:
+def test_a_full_pause_ends_at_its_timeout(port: int, wire: Wire) -> None:
     with Wire(port) as other:
         assert wire("CLIENT PAUSE 150") == b"OK"
         other.send("PING", "SET k 1", "GET k")
@@ -660,7 +660,7 @@ def test_nothing_expires_during_a_pause(port: int, wire: Wire) -> None:
     eventually(lambda: expired() != before)
 
 
-def test_a_pause_is_for_all_nodes_unless_the_cluster_view_asks(nodes: list[int]) -> None:
+def test_a_pause_applies_to_all_nodes_unless_sent_to_the_cluster_view(nodes: list[int]) -> None:
     with Wire(nodes[0]) as admin, Wire(nodes[1]) as other, Wire(nodes[0] + 1000) as cluster:
         eventually(lambda: b"cluster_connections:2\r\n" in bytes(admin("INFO clients")))  # type: ignore[call-overload]
         assert admin("CLIENT PAUSE 100000 WRITE") == b"OK"
@@ -674,7 +674,7 @@ def test_a_pause_is_for_all_nodes_unless_the_cluster_view_asks(nodes: list[int])
         assert cluster("CLIENT UNPAUSE") == b"OK"
 
 
-def test_a_client_that_waits_can_be_told_to_go_on(port: int, wire: Wire) -> None:
+def test_client_unblock_releases_a_client_in_wait(port: int, wire: Wire) -> None:
     with Wire(port) as waiter:
         number = waiter("CLIENT ID")
         for reason, reply in (("TIMEOUT", 0), ("ERROR", "UNBLOCKED client unblocked via CLIENT UNBLOCK")):
@@ -690,7 +690,7 @@ def test_a_client_that_waits_can_be_told_to_go_on(port: int, wire: Wire) -> None
         assert wire(f"CLIENT UNBLOCK {number}") == 0
 
 
-def test_replies_before_a_wait_do_not_wait(port: int, wire: Wire) -> None:
+def test_replies_before_a_wait_are_sent_immediately(port: int, wire: Wire) -> None:
     with Wire(port) as waiter:
         number = waiter("CLIENT ID")
         waiter.send("SET k v", "PING", "WAIT 1 0", "GET k", "wait 1 0", "PING")
@@ -712,7 +712,7 @@ def test_replies_before_a_wait_do_not_wait(port: int, wire: Wire) -> None:
         "CLIENT REPLY OFF/MULTI/CLIENT REPLY ON/DISCARD/PING/CLIENT REPLY ON/QUIT",
     ],
 )
-def test_confirmations_keep_their_place_in_a_pipeline_with_replies_off(port: int, original: int, stream: str) -> None:
+def test_subscribe_confirmations_stay_in_order_with_replies_off(port: int, original: int, stream: str) -> None:
     seen = []
     for each in (original, port):
         with Wire(each) as wire:
@@ -724,7 +724,7 @@ def test_confirmations_keep_their_place_in_a_pipeline_with_replies_off(port: int
 # --- MONITOR
 
 
-def test_who_caches_is_told_of_keys_of_scripts_that_read(port: int, wire: Wire) -> None:
+def test_tracking_covers_the_keys_of_scripts_that_read(port: int, wire: Wire) -> None:
     with Wire(port) as listener, Wire(port) as caching:
         number = listener("CLIENT ID")
         listener("SUBSCRIBE __redis__:invalidate")
@@ -742,7 +742,7 @@ def test_who_caches_is_told_of_keys_of_scripts_that_read(port: int, wire: Wire) 
         assert sorted(keys for _, _, [keys] in told) == [b"b", b"d"]  # type: ignore[misc]
 
 
-def test_a_monitor_sees_what_scripts_call(port: int, wire: Wire) -> None:
+def test_monitor_shows_commands_called_by_scripts(port: int, wire: Wire) -> None:
     with Wire(port) as watcher:
         assert watcher("MONITOR") == b"OK"
         wire([b"EVAL", b"redis.call('set', KEYS[1], 'v') return redis.call('GET', KEYS[1])", b"1", b"k"])
@@ -750,7 +750,7 @@ def test_a_monitor_sees_what_scripts_call(port: int, wire: Wire) -> None:
         assert shown == [b' "EVAL"', b'lua "set"', b'lua "GET"']
 
 
-def test_a_monitor_sees_commands_of_every_path_and_no_passwords(port: int, wire: Wire) -> None:
+def test_monitor_shows_commands_on_every_path_and_hides_passwords(port: int, wire: Wire) -> None:
     with Wire(port) as watcher:
         assert watcher("MONITOR") == b"OK"
         wire.send("SET k v", "GET k", "get k", "SET k v EX 10")

@@ -1,4 +1,4 @@
-"""Scripts and functions on a real redis-server and on a node: the bytes of every reply must be equal.
+"""Compares scripts and functions with a real redis-server. Every reply must match byte for byte.
 
 Skipped where `redis-server` is not in PATH.
 """
@@ -33,7 +33,7 @@ def words(line: str) -> list[bytes]:
 
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("group", GROUPS)
-def test_replies_are_those_of_redis(ports: tuple[int, int], group: str, protocol: int) -> None:
+def test_replies_match_redis(ports: tuple[int, int], group: str, protocol: int) -> None:
     different = []
     with Wire(ports[0]) as real, Wire(ports[1]) as ours:
         for wire in (real, ours):
@@ -75,7 +75,7 @@ def test_bit_operations_convert_any_number_as_redis_does(ports: tuple[int, int],
     assert found == expected
 
 
-def test_libraries_move_between_redis_and_respkv(ports: tuple[int, int]) -> None:
+def test_function_libraries_transfer_between_redis_and_respkv(ports: tuple[int, int]) -> None:
     library = b"#!lua name=%b\nredis.register_function('%b', function(keys, args) return args[1] end)" + b" " * 500
     codes = [library % (name, name) for name in (b"one", b"two")]
     with Wire(ports[0]) as real, Wire(ports[1]) as ours:

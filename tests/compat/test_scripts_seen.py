@@ -1,4 +1,4 @@
-"""What others see of a script, on a real redis-server and on a node: counters, logs, messages, and clients that wait.
+"""Compares the side effects of scripts with a real redis-server: counters, logs, messages and blocked clients.
 
 Skipped where `redis-server` is not in PATH.
 """
@@ -57,7 +57,7 @@ SCRIPTS = (
 
 
 @pytest.mark.parametrize("script", SCRIPTS)
-def test_counters_are_those_of_redis(ports: tuple[int, int], script: str) -> None:
+def test_counters_match_redis(ports: tuple[int, int], script: str) -> None:
     found = []
     for port in ports:
         with Wire(port) as wire:
@@ -113,7 +113,7 @@ def follow(ports: tuple[int, int], steps: Callable[[Callable[[str], Wire]], list
     assert [str(each) for each in found[1]] == [str(each) for each in found[0]]
 
 
-def test_a_script_wakes_clients_in_their_order(ports: tuple[int, int]) -> None:
+def test_a_script_wakes_blocked_clients_in_order(ports: tuple[int, int]) -> None:
     def steps(client: Callable[[str], Wire]) -> list[Any]:
         admin = client("admin")
         lines = ("BLPOP l 0", "BRPOP l 0", "BLMOVE l m LEFT LEFT 0", "BZPOPMIN z 0", "BLPOP m 0")
@@ -130,7 +130,7 @@ def test_a_script_wakes_clients_in_their_order(ports: tuple[int, int]) -> None:
     follow(ports, steps)
 
 
-def test_a_script_breaks_what_others_watch(ports: tuple[int, int]) -> None:
+def test_a_script_write_aborts_watching_transactions(ports: tuple[int, int]) -> None:
     def steps(client: Callable[[str], Wire]) -> list[Any]:
         found = []
         for script in ("redis.call('get', 'w')", "redis.call('set', 'w', 1)", "redis.call('del', 'nosuch')",
@@ -142,7 +142,7 @@ def test_a_script_breaks_what_others_watch(ports: tuple[int, int]) -> None:
     follow(ports, steps)
 
 
-def test_scripts_in_a_transaction(ports: tuple[int, int]) -> None:
+def test_scripts_in_a_transaction_match_redis(ports: tuple[int, int]) -> None:
     def steps(client: Callable[[str], Wire]) -> list[Any]:
         a = client("a")
         found = [a("MULTI"), a("SET k 1")]
@@ -156,7 +156,7 @@ def test_scripts_in_a_transaction(ports: tuple[int, int]) -> None:
     follow(ports, steps)
 
 
-def test_events_messages_and_invalidations_of_a_script(ports: tuple[int, int]) -> None:
+def test_script_events_messages_and_invalidations_match_redis(ports: tuple[int, int]) -> None:
     script = """redis.call('set', 'a', 1) redis.call('publish', 'news', 'first') redis.call('expire', 'a', 100)
         redis.call('rpush', 'l', 1, 2) redis.call('lpop', 'l', 2) redis.call('publish', 'news', 'second')
         redis.call('get', 'none') redis.call('del', 'a') return redis.call('publish', 'news', 'last')"""
@@ -181,7 +181,7 @@ def test_events_messages_and_invalidations_of_a_script(ports: tuple[int, int]) -
     follow(ports, steps)
 
 
-def test_a_script_that_one_shard_has_run_is_known_to_all(cluster: TestCluster) -> None:
+def test_a_script_run_on_one_shard_is_cached_on_all(cluster: TestCluster) -> None:
     keys = ["foo", "bar", "a", "b", "c", "d"]
     with cluster.nodes[0].client() as one, cluster.nodes[2].client() as other:
         one.eval("return {KEYS[1], 'known'}", 1, "foo")

@@ -1,4 +1,4 @@
-"""The same commands to a real redis-server and to a node: the bytes of every reply must be equal, in RESP2 and RESP3.
+"""Compares a node's replies with a real redis-server, byte for byte, in RESP2 and RESP3.
 
 Skipped where `redis-server` is not in PATH.
 """
@@ -342,16 +342,16 @@ def assert_same(ports: Ports, commands: list[str], protocol: int) -> None:
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_replies_are_redis_own(ports: Ports, protocol: int) -> None:
+def test_replies_match_redis(ports: Ports, protocol: int) -> None:
     assert_same(ports, lines(SAME), protocol)
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_replies_are_those_of_redis_cluster(cluster_ports: Ports, protocol: int) -> None:
+def test_cluster_replies_match_redis_cluster(cluster_ports: Ports, protocol: int) -> None:
     assert_same(cluster_ports, lines(SAME_IN_CLUSTER), protocol)
 
 
-def test_logging_in_is_answered_as_redis_answers(ports: Ports) -> None:
+def test_authentication_replies_match_redis(ports: Ports) -> None:
     with ExitStack() as stack:
         admins = [stack.enter_context(Wire(port)) for port in ports]
         for admin in admins:
@@ -381,7 +381,7 @@ def test_logging_in_is_answered_as_redis_answers(ports: Ports) -> None:
     "line", ["get a", "copy a b", "rename a b", "renamenx a b", "bitop and t a b", "sort_ro a", "sort a store b",
              "mset a 1 b 2", "object encoding a"]
 )  # fmt: skip
-def test_what_is_done_with_each_key_is_told_as_in_redis(ports: Ports, line: str) -> None:
+def test_command_getkeysandflags_matches_redis(ports: Ports, line: str) -> None:
     found = []
     for port in ports:
         with Wire(port) as wire:
@@ -390,7 +390,7 @@ def test_what_is_done_with_each_key_is_told_as_in_redis(ports: Ports, line: str)
 
 
 @pytest.mark.parametrize("rules", ["~a", "~*", "~a %R~*", "~a %W~*", "~a (+sort ~*)", "~a (+sort_ro ~*)"])
-def test_sort_reads_other_keys_only_for_those_who_may_read_all(ports: Ports, rules: str) -> None:
+def test_sort_reads_other_keys_only_with_read_access_to_all_keys(ports: Ports, rules: str) -> None:
     found = []
     for port in ports:
         with Wire(port) as wire:
@@ -432,7 +432,7 @@ def test_commands_are_declared_as_in_redis(ports: Ports) -> None:
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_command_info_is_redis_own_byte_for_byte(ports: Ports, protocol: int) -> None:
+def test_command_info_matches_redis_byte_for_byte(ports: Ports, protocol: int) -> None:
     """Of a container up to its first subcommand; of other commands all."""
     with Wire(ports[0]) as theirs, Wire(ports[1]) as ours:
         names = [spec.name for each in all_specs() for spec in (each, *children(each)) if is_as_in_7_0(spec)]

@@ -16,7 +16,7 @@ READS = (
 
 
 @pytest.mark.parametrize("count", [2, 30, 128])
-def test_the_order_is_that_of_redis(redis: Target, ours: Target, count: int) -> None:
+def test_order_matches_redis(redis: Target, ours: Target, count: int) -> None:
     rng, lines = random.Random(count), []
     for number in rng.sample(range(-999, 999), count):
         lines += [f"SADD s {number}", f"SADD t {number // 2}", f"ZADD z {rng.randrange(9)} m{number}"]

@@ -1,4 +1,4 @@
-"""The commands of sorted sets to a real redis-server and to respkv: every reply and every error must be equal."""
+"""Compares the sorted set commands with a real redis-server. Every reply and error must match."""
 
 from __future__ import annotations
 
@@ -83,11 +83,11 @@ commands = st.one_of(
 @given(script=st.lists(commands, max_size=40))
 @example(script=[[b"ZADD", b"k", b"inf", b"a"], [b"ZADD", b"k", b"NX", b"INCR", b"-inf", b"a"]])
 @example(script=[[b"ZADD", b"k", b"1", b"a"], [b"ZRANGE", b"k", b"0", b"1", b"LIMIT", b"-5", b"-1"]])
-def test_replies_equal_those_of_redis(redis: Target, ours: Target, script: list[Command]) -> None:
+def test_replies_match_redis(redis: Target, ours: Target, script: list[Command]) -> None:
     assert_same(redis, ours, script)
 
 
 @settings(max_examples=40, suppress_health_check=list(HealthCheck))
 @given(script=st.lists(commands.filter(lambda args: not is_atomic_over_shards(args)), max_size=40))
-def test_a_node_answers_as_redis_in_either_protocol(both: list[StringsTarget], script: list[Command]) -> None:
+def test_node_replies_match_redis_in_both_protocols(both: list[StringsTarget], script: list[Command]) -> None:
     assert_same(*both, script)

@@ -1,4 +1,4 @@
-"""The commands of streams to a real redis-server and to respkv: every reply and every error must be equal."""
+"""Compares the stream commands with a real redis-server. Every reply and error must match."""
 
 from __future__ import annotations
 
@@ -103,11 +103,11 @@ READ = [b"XREADGROUP", b"GROUP", b"g", b"a", b"COUNT", b"3", b"STREAMS", b"{t}s"
 @example(script=[*ADDED, GROUP, CLAIM, [b"XPENDING", b"{t}s", b"g", b"-", b"+", b"9"]])
 @example(script=[[b"XADD", b"{t}s", b"+5-+1", b"f", b"v"], [b"XRANGE", b"{t}s", b"+5", b"+"]])
 @example(script=[*ADDED, GROUP, [*CLAIM, b"JUSTID"], [b"XPENDING", b"{t}s", b"g", b"-", b"+", b"9"]])
-def test_replies_equal_those_of_redis(redis: Target, ours: Target, script: list[Command]) -> None:
+def test_replies_match_redis(redis: Target, ours: Target, script: list[Command]) -> None:
     assert_same(redis, ours, script)
 
 
 @settings(max_examples=40, suppress_health_check=list(HealthCheck))
 @given(script=st.lists(commands.filter(lambda args: LIST_KEY not in args), max_size=40))
-def test_a_node_answers_as_redis_in_either_protocol(both: list[StringsTarget], script: list[Command]) -> None:
+def test_node_replies_match_redis_in_both_protocols(both: list[StringsTarget], script: list[Command]) -> None:
     assert_same(*both, script)

@@ -1,4 +1,4 @@
-"""TLS with real clients, with certificates of an authority made for the test: for clients, between nodes, renewed."""
+"""Tests TLS with real clients and a test CA: client connections, peer connections and certificate renewal."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_a_client_with_a_certificate_is_served(node: NodeProcess, authority: Aut
         assert pipe.execute()[2000:] == [b"%d" % number for number in range(2000)]
 
 
-def test_clients_without_or_with_a_strange_certificate_are_refused_until_they_need_none(
+def test_missing_or_untrusted_client_certificates_are_rejected_unless_optional(
     node: NodeProcess, authority: Authority, stranger: Authority
 ) -> None:
     for certificate in (None, stranger.issue("client")):
@@ -115,14 +115,14 @@ def test_clients_without_or_with_a_strange_certificate_are_refused_until_they_ne
         node.call("CONFIG", "SET", "tls-auth-clients", "yes")
 
 
-def test_the_server_shows_a_certificate_that_its_clients_can_check(
+def test_the_server_presents_a_certificate_that_clients_can_verify(
     node: NodeProcess, authority: Authority, stranger: Authority
 ) -> None:
     with pytest.raises(redis.ConnectionError, match="CERTIFICATE_VERIFY_FAILED"):
         secure(node, stranger, authority.issue("client")).ping()
 
 
-def test_plain_text_on_a_tls_port_is_no_way_in(node: NodeProcess) -> None:
+def test_plaintext_on_a_tls_port_is_rejected(node: NodeProcess) -> None:
     with socket.create_connection((HOST, node.port + 500), 10) as plain:
         plain.sendall(b"PING\r\n")
         assert b"PONG" not in plain.recv(100)
@@ -130,7 +130,7 @@ def test_plain_text_on_a_tls_port_is_no_way_in(node: NodeProcess) -> None:
 
 
 @pytest.mark.skipif(shutil.which("redis-cli") is None, reason="redis-cli is not in PATH")
-def test_redis_cli_speaks_tls(node: NodeProcess, authority: Authority) -> None:
+def test_redis_cli_connects_over_tls(node: NodeProcess, authority: Authority) -> None:
     certificate, key = authority.issue("cli")
     command = ["redis-cli", "-h", HOST, "--tls", "--cacert", str(authority.file), "--cert", str(certificate)]
     command += ["--key", str(key)]
@@ -146,7 +146,7 @@ def test_redis_cli_speaks_tls(node: NodeProcess, authority: Authority) -> None:
         assert shown.stdout == "OK\n", shown
 
 
-def test_clients_of_the_cluster_view_are_told_the_ports_of_their_kind(
+def test_cluster_view_clients_get_the_ports_of_their_own_transport(
     cluster: TestCluster, node: NodeProcess, authority: Authority
 ) -> None:
     certificate, key = authority.issue("cluster-client")
@@ -162,7 +162,7 @@ def test_clients_of_the_cluster_view_are_told_the_ports_of_their_kind(
     assert {known.port for known in plain.get_nodes()} == {each.cluster_port for each in cluster.nodes}
 
 
-def test_certificates_are_renewed_while_clients_stay(
+def test_certificates_are_reloaded_without_disconnecting_clients(
     node: NodeProcess, authority: Authority, stranger: Authority
 ) -> None:
     """By CONFIG SET, or by SIGHUP when the files have another content."""
@@ -195,7 +195,7 @@ def test_certificates_are_renewed_while_clients_stay(
         node.call("CONFIG", "SET", *(word for pair in files.items() for word in pair))
 
 
-def test_nodes_speak_tls_with_each_other(cluster: TestCluster, authority: Authority, stranger: Authority) -> None:
+def test_peer_connections_use_tls(cluster: TestCluster, authority: Authority, stranger: Authority) -> None:
     """A node that another authority has signed is no member; the others go on, and it is one again with its own."""
     node, others = cluster.nodes[2], cluster.nodes[:2]
     peer = others[0].peer_port
@@ -223,7 +223,7 @@ def test_nodes_speak_tls_with_each_other(cluster: TestCluster, authority: Author
 
 
 @pytest.mark.parametrize("in_cluster_view", [True, False])
-def test_a_port_may_speak_tls_alone(tmp_path: Path, authority: Authority, in_cluster_view: bool) -> None:
+def test_a_port_can_be_tls_only(tmp_path: Path, authority: Authority, in_cluster_view: bool) -> None:
     certificate, key = authority.issue("only")
     files = {"TLS_CERT_FILE": str(certificate), "TLS_KEY_FILE": str(key), "TLS_AUTH_CLIENTS": "no"}
     with running_cluster(tmp_path, nodes=1, shards=1, start=False, **files) as cluster:

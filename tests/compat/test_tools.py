@@ -1,4 +1,4 @@
-"""redis-cli and redis-benchmark as people run them, against every node. Skipped where they are not in PATH."""
+"""Runs typical redis-cli and redis-benchmark invocations against every node. Skipped where they are not in PATH."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def cli(port: int, *words: str, stdin: str | bytes = b"") -> str:
     return run("redis-cli", "-p", str(port), *words, stdin=stdin)
 
 
-def test_redis_cli_plain_and_with_resp3(cluster: TestCluster) -> None:
+def test_redis_cli_works_with_resp2_and_resp3(cluster: TestCluster) -> None:
     for number, node in enumerate(cluster.nodes):
         assert cli(node.port, "set", f"key{number}", "value") == "OK\n"
         assert cli(node.port, "-3", "get", f"key{number}") == "value\n"
@@ -46,7 +46,7 @@ def test_redis_cli_plain_and_with_resp3(cluster: TestCluster) -> None:
         assert cli(node.port, stdin=script) == "OK\n2\n2\n1\n"
 
 
-def test_redis_cli_scans_and_looks_at_the_keyspace(cluster: TestCluster) -> None:
+def test_redis_cli_scans_and_analyzes_the_keyspace(cluster: TestCluster) -> None:
     keys = {f"key:{number}" for number in range(200)}
     with cluster.nodes[0].client() as client:
         client.mset({key: "x" * (1000 if key == "key:7" else 5) for key in keys})
@@ -59,7 +59,7 @@ def test_redis_cli_scans_and_looks_at_the_keyspace(cluster: TestCluster) -> None
         assert "Sampled 200 keys in the keyspace!" in memory
 
 
-def test_tools_and_urls_choose_a_database(cluster: TestCluster) -> None:
+def test_tools_and_urls_select_a_database(cluster: TestCluster) -> None:
     for number, node in enumerate(cluster.nodes, 1):
         url = f"redis://127.0.0.1:{node.port}/{number}"
         assert cli(node.port, "-n", str(number), "set", "a", str(number)) == "OK\n"
@@ -97,7 +97,7 @@ def typed(child: pexpect.spawn[str], line: str, *expected: str) -> None:
     child.expect(r"127\.0\.0\.1:\d+(\(TX\))?> ")
 
 
-def test_redis_cli_at_a_terminal(cluster: TestCluster) -> None:
+def test_redis_cli_works_interactively(cluster: TestCluster) -> None:
     port = cluster.nodes[1].port
     child = prompt(port)
     typed(child, 'set greeting "hello world"', "OK")
@@ -113,7 +113,7 @@ def test_redis_cli_at_a_terminal(cluster: TestCluster) -> None:
     child.expect(pexpect.EOF)
 
 
-def test_redis_cli_at_a_terminal_with_resp3_and_with_a_cluster(cluster: TestCluster) -> None:
+def test_redis_cli_works_interactively_with_resp3_and_in_cluster_mode(cluster: TestCluster) -> None:
     child = prompt(cluster.nodes[0].port, "-3")
     typed(child, "config get maxclients", '1# "maxclients" => "10000"')
     typed(child, "get none", "(nil)")
@@ -141,7 +141,7 @@ def printed_until_interrupted(*arguments: str, enough: str, timeout_s: float = 3
     return output
 
 
-def test_redis_cli_watches_a_server(cluster: TestCluster) -> None:
+def test_redis_cli_monitoring_modes_work(cluster: TestCluster) -> None:
     port = str(cluster.nodes[0].port)
     with cluster.nodes[0].client() as client:
         client.mset({f"key:{number}": "x" for number in range(100)})
@@ -173,7 +173,7 @@ def test_redis_cli_manages_a_cluster(cluster: TestCluster) -> None:
         assert sum(map(int, counts.values())) == 30
 
 
-def test_a_mass_import_through_redis_cli_pipe(cluster: TestCluster) -> None:
+def test_redis_cli_pipe_loads_data_in_bulk(cluster: TestCluster) -> None:
     count = 20_000
     lines = b"".join(
         b"*3\r\n$3\r\nSET\r\n$%d\r\n%b\r\n$5\r\nvalue\r\n" % (len(key), key)

@@ -1,4 +1,4 @@
-"""Transactions as clients use them: pipelines and `transaction()` of redis-py, and its cluster client."""
+"""Tests transactions through redis-py: pipelines, `transaction()` and the cluster client."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_a_pipeline_is_a_transaction(client: redis.Redis) -> None:
     assert pipeline.get("{t}a").execute() == [b"2"]
 
 
-def test_an_error_is_told_and_the_rest_is_done(client: redis.Redis) -> None:
+def test_a_runtime_error_is_returned_and_the_other_commands_execute(client: redis.Redis) -> None:
     pipeline = client.pipeline().set("{t}a", "x").incr("{t}a").set("{t}b", 1)
     found = pipeline.execute(raise_on_error=False)
     assert (found[0], found[2]) == (True, True)
@@ -43,7 +43,7 @@ def test_an_error_is_told_and_the_rest_is_done(client: redis.Redis) -> None:
     assert client.get("{t}b") == b"1"
 
 
-def test_what_is_refused_when_it_is_queued_calls_all_of_it_off(client: redis.Redis) -> None:
+def test_a_queueing_error_aborts_the_transaction(client: redis.Redis) -> None:
     with pytest.raises(redis.ResponseError, match="wrong number of arguments"):
         client.pipeline().set("k", 1).execute_command("GET").execute()
     with pytest.raises(redis.ResponseError, match="hash to the same slot"):
@@ -60,7 +60,7 @@ def test_keys_of_one_shard_with_different_slots_may_be_mixed(client: redis.Redis
     assert client.mget(keys) == [key.encode() for key in keys]
 
 
-def test_transaction_tries_again_until_nobody_came_between(client: redis.Redis, cluster: TestCluster) -> None:
+def test_transaction_retries_until_there_is_no_conflict(client: redis.Redis, cluster: TestCluster) -> None:
     client.set("n", 0)
     met: list[int] = []
 
@@ -77,7 +77,7 @@ def test_transaction_tries_again_until_nobody_came_between(client: redis.Redis, 
     assert client.get("n") == b"13"
 
 
-def test_watching_a_key_that_someone_held_for_a_moment(node: NodeProcess, cluster: TestCluster) -> None:
+def test_watch_detects_a_key_that_was_created_and_deleted_again(node: NodeProcess, cluster: TestCluster) -> None:
     """A lock that was taken and given back in between, by a client of another node."""
     with node.client() as client, cluster["n3"].client() as other, client.pipeline() as pipeline:
         pipeline.watch("{t}lock")
@@ -112,7 +112,7 @@ def test_threads_on_every_node_lose_no_update(cluster: TestCluster) -> None:
         assert client.get("n") == b"120"
 
 
-def test_long_values_in_a_transaction(client: redis.Redis) -> None:
+def test_a_transaction_handles_large_values(client: redis.Redis) -> None:
     assert client.pipeline().set("{t}long", LONG).get("{t}long").strlen("{t}long").execute() == [
         True, LONG, len(LONG),
     ]  # fmt: skip
@@ -126,7 +126,7 @@ def test_long_values_in_a_transaction(client: redis.Redis) -> None:
             pipeline.execute()
 
 
-def test_many_transactions_in_one_pipeline(node: NodeProcess) -> None:
+def test_a_pipeline_can_hold_many_transactions(node: NodeProcess) -> None:
     """Bare MULTI and EXEC, many of them sent at once."""
     with node.client() as client:
         pipeline = client.pipeline(transaction=False)
@@ -141,7 +141,7 @@ def test_many_transactions_in_one_pipeline(node: NodeProcess) -> None:
         assert found[4::5] == [b"%d" % (number + 1) for number in range(300)]
 
 
-def test_commands_behind_one_that_takes_several_steps_wait_for_it(node: NodeProcess) -> None:
+def test_commands_after_a_multi_step_transaction_wait_for_it(node: NodeProcess) -> None:
     with node.client() as client:
         pipeline = client.pipeline(transaction=False)
         for number in range(10):
@@ -157,7 +157,7 @@ def test_commands_behind_one_that_takes_several_steps_wait_for_it(node: NodeProc
         assert found[6::7] == [0] * 10
 
 
-def test_the_cluster_client(cluster: TestCluster) -> None:
+def test_the_cluster_client_runs_transactions(cluster: TestCluster) -> None:
     nodes = [ClusterNode("127.0.0.1", node.cluster_port) for node in cluster.nodes]
     with RedisCluster(startup_nodes=nodes) as client:
         pipeline = client.pipeline(transaction=True)

@@ -1,5 +1,4 @@
-"""DUMP and RESTORE between respkv and a real redis-server, both ways, and the other key commands as redis-py sends
-them."""
+"""Tests DUMP and RESTORE in both directions with a real redis-server, and other key commands through redis-py."""
 
 from __future__ import annotations
 
@@ -30,7 +29,7 @@ def theirs(redis_port: int) -> Iterator[redis.Redis]:
         yield client
 
 
-def test_redis_restores_what_we_dump_and_we_what_redis_dumps(cluster: TestCluster, theirs: redis.Redis) -> None:
+def test_dump_and_restore_interoperate_with_redis(cluster: TestCluster, theirs: redis.Redis) -> None:
     for node in cluster.nodes:
         with node.client() as ours:
             for value in VALUES:
@@ -40,7 +39,7 @@ def test_redis_restores_what_we_dump_and_we_what_redis_dumps(cluster: TestCluste
                     assert target.get("target") == value, value[:50]
 
 
-def test_payloads_are_the_bytes_of_redis(cluster: TestCluster, theirs: redis.Redis) -> None:
+def test_payloads_match_redis_byte_for_byte(cluster: TestCluster, theirs: redis.Redis) -> None:
     with cluster.nodes[0].client() as ours:
         for value in VALUES:
             payloads = []
@@ -57,7 +56,7 @@ def content(payload: bytes) -> Value:
 
 
 @pytest.mark.parametrize("count", [1, 3, 100, 3000])
-def test_collections_go_both_ways(cluster: TestCluster, theirs: redis.Redis, count: int) -> None:
+def test_collections_transfer_in_both_directions(cluster: TestCluster, theirs: redis.Redis, count: int) -> None:
     words = [b"%d" % number if number % 2 else b"item %d" % number + b"x" * (number % 90) for number in range(count)]
     commands = [
         [b"RPUSH", b"list", *words], [b"SADD", b"set", *words], [b"SADD", b"numbers", *range(count)],
@@ -74,7 +73,7 @@ def test_collections_go_both_ways(cluster: TestCluster, theirs: redis.Redis, cou
             assert content(theirs.dump(key)) == content(before) == content(ours.dump(key)), key
 
 
-def test_empty_names_go_both_ways(cluster: TestCluster, theirs: redis.Redis) -> None:
+def test_empty_names_transfer_in_both_directions(cluster: TestCluster, theirs: redis.Redis) -> None:
     with cluster.nodes[0].client() as ours:
         for source, target in ((ours, theirs), (theirs, ours)):
             source.delete("")
@@ -87,14 +86,14 @@ def test_empty_names_go_both_ways(cluster: TestCluster, theirs: redis.Redis) -> 
 
 
 @pytest.mark.parametrize("form", [form for form in FORMS if form.code < 20], ids=str)
-def test_redis_reads_each_form_as_we_do(theirs: redis.Redis, form: Form) -> None:
+def test_redis_decodes_each_encoding_as_respkv_does(theirs: redis.Redis, form: Form) -> None:
     theirs.restore("key", 0, payload(form.code, form.body))
     assert content(theirs.dump("key")) == content(payload(form.code, form.body))
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("name", ["n1", "n3"])
-def test_keys_and_bits_through_redis_py(cluster: TestCluster, name: str, protocol: int) -> None:
+def test_key_and_bit_commands_work_through_redis_py(cluster: TestCluster, name: str, protocol: int) -> None:
     client: Any
     with cluster[name].client(protocol=protocol) as client:
         client.mset({"{t}a": "1", "{t}b": "2"})

@@ -1,5 +1,7 @@
-"""Clients that wait for keys (BLPOP, XREAD and the like), with others that write, on a real redis-server and on respkv:
-who is served what, and when, must be equal."""
+"""Compares blocking commands (BLPOP, XREAD and others) with a real redis-server while other clients write.
+
+The same clients must receive the same elements at the same step.
+"""
 
 from __future__ import annotations
 
@@ -117,13 +119,13 @@ def play(port: int, script: list[str]) -> list[tuple[str, Any]]:
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_who_waits_is_served_as_in_redis(redis_port: int, shared_single: NodeProcess, name: str) -> None:
+def test_blocked_clients_are_served_as_in_redis(redis_port: int, shared_single: NodeProcess, name: str) -> None:
     ours = play(shared_single.port, SCRIPTS[name])
     for own, theirs in zip(ours, play(redis_port, SCRIPTS[name]), strict=True):
         assert own == theirs
 
 
-def test_time_is_up(redis_port: int, shared_single: NodeProcess) -> None:
+def test_timeouts_of_blocking_commands_match_redis(redis_port: int, shared_single: NodeProcess) -> None:
     lines = [b"BLPOP l 0.01", b"BZPOPMIN z 0.01", b"BLMOVE l l LEFT LEFT 0.01", b"XREAD BLOCK 10 STREAMS s $"]
     found = []
     for port in (redis_port, shared_single.port):

@@ -1,4 +1,4 @@
-"""What loads and watches servers that are in use: memtier_benchmark, and Prometheus's exporter for Redis.
+"""Tests load and monitoring tools: memtier_benchmark and the Prometheus exporter for Redis.
 
 Each is skipped where it is not in PATH; `.ci/redis` installs the exporter. Debian 12 has no memtier_benchmark.
 """
@@ -27,7 +27,7 @@ needs_exporter = pytest.mark.skipif(
 
 @needs_memtier
 @pytest.mark.parametrize("cluster_mode", [False, True], ids=["standalone", "cluster"])
-def test_memtier_loads_a_cluster_and_finds_what_it_wrote(
+def test_memtier_reads_back_what_it_wrote_to_a_cluster(
     cluster: TestCluster, tmp_path: Path, *, cluster_mode: bool
 ) -> None:
     node = cluster.nodes[1]
@@ -74,7 +74,7 @@ def scraped(address: str) -> dict[str, float]:
 
 
 @needs_exporter
-def test_the_exporter_for_prometheus_reads_every_node(cluster: TestCluster) -> None:
+def test_the_prometheus_exporter_scrapes_every_node(cluster: TestCluster) -> None:
     with cluster.nodes[0].client() as client:
         client.mset({f"key:{number}": "x" * 50 for number in range(20)})
         client.set("expires", "x", ex=100)
@@ -94,7 +94,7 @@ def test_the_exporter_for_prometheus_reads_every_node(cluster: TestCluster) -> N
 
 
 @needs_exporter
-def test_the_exporter_for_prometheus_finds_all_that_it_finds_in_redis(single: NodeProcess, redis_port: int) -> None:
+def test_the_prometheus_exporter_finds_every_metric_it_finds_in_redis(single: NodeProcess, redis_port: int) -> None:
     def found(port: int) -> dict[str, float]:
         client = redis.Redis(port=port)
         client.set("expires", "x", ex=100)
@@ -119,7 +119,7 @@ def test_the_exporter_for_prometheus_finds_all_that_it_finds_in_redis(single: No
 
 
 @needs_exporter
-def test_the_exporter_for_prometheus_reads_the_cluster_view(cluster: TestCluster) -> None:
+def test_the_prometheus_exporter_scrapes_the_cluster_view(cluster: TestCluster) -> None:
     with cluster.nodes[0].client() as client:
         client.mset({f"key:{number}": "x" * 50 for number in range(20)})
     for node in cluster.nodes:

@@ -1,6 +1,6 @@
-"""`python -m tests.crash`: real nodes, every command, faults from a seed; see `tests.crash.trial`.
+"""`python -m tests.crash` runs every command on real nodes under seeded faults; see `tests.crash.trial`.
 
-Run it from the top of the repository. Exits with 1 at the first thing that must not be, and says what led to it.
+Run it from the repository root. At the first violation it prints the events that led to it and exits with status 1.
 """
 
 import os

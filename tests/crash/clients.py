@@ -1,13 +1,12 @@
-"""Clients that use every command that there is, record what they asked and were told, and never stop for a fault.
+"""Clients that use every command, record requests and replies, and keep running through faults.
 
-A `Client` is connected to one node, by either view, and sends one command or a pipeline at a time. Commands about keys
-go into the `History`, with monotonic times, for the checker in tests.sim; keys come in small groups that share a hash
-tag (commands about several keys stay on one shard, and are atomic there) and are given up for new ones every
-`GENERATION_S`, so that what stays unknown does not burden the search for ever. A reply that never came is an unknown
-outcome.
+A `Client` connects to either view of one node and sends one command or pipeline at a time. Key commands are recorded in
+the `History` with monotonic timestamps, for the linearizability checker in tests.sim. A missing reply is an unknown
+outcome. Keys come in small groups that share a hash tag, so multi-key commands stay on one shard and are atomic. The
+groups are replaced every `GENERATION_S`, so that unknown outcomes do not slow the checker's search indefinitely.
 
-A `Watcher` asks for what no state of a few keys explains: SCAN, KEYS, DBSIZE and RANDOMKEY over keys that stay,
-INCRBYFLOAT on a key of its own, and the commands about the server. It says in `fault` what cannot be true.
+A `Watcher` checks commands that a model of a few keys cannot: SCAN, KEYS, DBSIZE and RANDOMKEY over permanent keys,
+INCRBYFLOAT on its own key, and server commands. It reports an impossible result in `fault`.
 """
 
 from __future__ import annotations

@@ -1,13 +1,19 @@
-"""`python -m tests.crash.full_disk DIRECTORY`: nodes on file systems of a few megabytes that really become full.
+"""`python -m tests.crash.full_disk DIRECTORY` runs nodes on file systems of a few megabytes that really fill up.
 
-To be run inside `tests.crash.isolated`, where it may mount them. First all nodes run out of room, and clients make some
-by deleting, while others have taken all but little more than the last reserve; and then by deleting one large
-collection. Then the disks are full again: writes are refused as not applied before anything is appended, reads go on,
-restarts work, and with more room writes go on. Then one node loses its room without warning: it stops, the others go on
-without it, and with room it comes back by itself. Until it stops it may refuse writes to shards that it leads. At last
-a node with default settings, alone, and a client at full speed: it is refused in time, too, a start needs little room,
-also when it comes again and again, and FLUSHALL makes some though there is but one data file. The same holds for a
-small disk whose headroom is less than one journal segment.
+Run it inside `tests.crash.isolated`, which permits the mounts. The scenarios are:
+
+1. All nodes run out of space. Clients free some by deleting keys while other files leave little more than the last
+reserve, and then by deleting one large collection.
+
+2. The disks fill up again. Writes are rejected as not applied before anything is appended, reads and restarts work, and
+writes resume when there is more space.
+
+3. One node loses its free space without warning. It stops, the others continue, and it recovers by itself once there is
+space. Until it stops, it may reject writes to the shards it leads.
+
+4. A single node with default settings serves a client at full speed. Writes are rejected in time, repeated starts need
+little space, and FLUSHALL frees space even with a single data file. The same holds on a small disk whose headroom is
+less than one journal segment.
 """
 
 from __future__ import annotations

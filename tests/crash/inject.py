@@ -1,7 +1,7 @@
-"""Disk errors and wall-clock jumps inside a real node: a file that both sides map says what is to fail at the moment.
+"""Injects disk errors and wall-clock jumps into a real node, controlled through a shared memory-mapped file.
 
-The node gets inject.c by LD_PRELOAD where there is a C compiler, and hook/sitecustomize.py where there is none; both
-read the same file, so that tests need not know which. `Injector.how` tells a person.
+The node loads inject.c with LD_PRELOAD if there is a C compiler, and hook/sitecustomize.py otherwise. Both read the
+same file, so tests work with either. `Injector.how` describes which one is in use.
 """
 
 from __future__ import annotations

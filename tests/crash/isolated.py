@@ -1,8 +1,8 @@
-"""A command in namespaces of its own, in which it is root: for the kernel's network and for disks that are really full.
+"""Runs a command as root in private namespaces, for tests that need kernel networking or really full disks.
 
-Mounts, network and processes there are seen by nobody else and end with the command, whatever happens to it. It takes
-`unshare` (util-linux) and `ip` (iproute2), and either root or a kernel that lets users make namespaces; many containers
-allow neither. `why_not` says what is missing, in words for the person who runs the tests.
+Its mounts, network and processes are invisible outside and end with the command, however it exits. This requires
+`unshare` (util-linux), `ip` (iproute2), and either root or unprivileged user namespaces; many containers allow neither.
+`why_not` returns a readable description of what is missing.
 """
 
 from __future__ import annotations

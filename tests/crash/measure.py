@@ -1,9 +1,8 @@
-"""Measurements of failures on real nodes: how long clients wait when a leader dies, while a node catches up, and while
-all nodes are restarted one after the other.
+"""Measures client stalls on real nodes during a leader failure, a node's catch-up and a rolling restart.
 
-A `Probe` sends one SET at a time to one shard and remembers when each was answered. When its node stops it goes on at
-another, as a client behind a load balancer does. An error reply is a failed command; one whose connection ended before
-the reply came is counted apart.
+A `Probe` sends one SET at a time to one shard and records when each was answered. If its node stops, it fails over to
+another, like a client behind a load balancer. An error reply counts as a failed command; a connection that closes
+before the reply is counted separately.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""The faults: what each does to a running trial, for how long, and which nodes' clients it must not touch.
+"""The faults of a trial: their effect, their duration, and the nodes whose clients must stay unaffected.
 
-A fault is a context: it begins, yields the nodes it spares (their clients may have to wait, and must see no error), and
-ends. Bringing everything back (healing links, disks and clocks, starting stopped nodes) is the trial's business, for
-all faults alike.
+A fault is a context manager that yields the nodes it spares. Their clients may have to wait but must see no error. The
+trial does the recovery for all faults: it heals links, disks and clocks, and restarts stopped nodes.
 """
 
 from __future__ import annotations

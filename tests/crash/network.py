@@ -1,11 +1,12 @@
-"""The network between the nodes of a test, which can be cut in one direction or both, and slowed down.
+"""A test network between nodes that can be slowed down or partitioned in one or both directions.
 
-`Mesh` needs no rights: every node listens for its peers on a port of its own (RESPKV_PEER_PORT), and a proxy of ours on
-the one that the cluster map names. Who dials is found by the connection's socket in /proc. A cut direction keeps what
-is sent, as TCP does, and delivers it after healing; a close does not pass a cut, and no connection is made over one.
+`Mesh` needs no privileges. Each node listens for peers on a private port (RESPKV_PEER_PORT), and a proxy listens on the
+port in the cluster map. The dialing node is identified by its socket in /proc. A cut direction buffers data, as TCP
+does, and delivers it after healing. Neither a close nor a new connection crosses a cut.
 
-`Namespaces` uses the kernel instead: a network namespace per node on one bridge. A cut is a neighbour entry that leads
-nowhere, so packets vanish without a word. It needs to be root in namespaces of its own: see `tests.crash.isolated`.
+`Namespaces` uses the kernel instead, with one network namespace per node on a bridge. A cut is a neighbor entry with an
+unreachable address, so packets are dropped silently. It requires root in private namespaces; see
+`tests.crash.isolated`.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Queues as people build them on Redis, with producers and workers on every node, while nodes are killed.
+"""Common Redis job queue patterns, with producers and workers on every node, run while nodes are killed.
 
-A worker takes a job so that it can be found again if the worker is lost: `TAKE` sets it aside, `FINISH` acknowledges
-it, and `RECOVER` takes over what was set aside and not acknowledged. A worker that got an error looks for what it may
-have been given, and repeats an acknowledgement until it is answered.
+Jobs are recoverable if a worker is lost: `TAKE` marks a job as pending, `FINISH` acknowledges it, and `RECOVER` claims
+pending jobs that were not acknowledged. After an error, a worker looks for jobs it may have been assigned, and it
+retries an acknowledgement until it gets a reply.
 
-`check` holds the server to it: no acknowledged job is lost, none is taken twice, and none is seen again once it is
+`check` verifies that no acknowledged job is lost, none is taken twice, and none is redelivered after it is
 acknowledged.
 """
 

@@ -1,4 +1,4 @@
-"""A backup of a cluster that is written to, while the leader is killed: one moment of the shard, and all of it."""
+"""A backup taken under writes while the leader is killed is a complete point-in-time snapshot of the shard."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def move_money(port: int, is_over: threading.Event, seed: int) -> None:
 
 
 @pytest.mark.parametrize("asks_leader", [False, True])
-def test_a_backup_under_load_is_of_one_moment(tmp_path: Path, asks_leader: bool) -> None:
+def test_a_backup_under_load_is_a_point_in_time_snapshot(tmp_path: Path, asks_leader: bool) -> None:
     is_over = threading.Event()
     with running_cluster(tmp_path / "cluster", nodes=3, shards=1) as cluster:
         cluster.wait_home()

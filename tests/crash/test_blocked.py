@@ -1,4 +1,4 @@
-"""Clients that wait for elements of lists, while the shard's leader is killed."""
+"""Tests clients that are blocked on lists while the shard's leader is killed."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ class Traffic:
                 thread.join()
 
 
-def test_each_element_is_handed_out_once_while_leaders_are_killed(cluster: TestCluster) -> None:
+def test_each_element_is_delivered_once_while_leaders_are_killed(cluster: TestCluster) -> None:
     moved: list[bytes] = []
     for label in ("first", "second"):
         cluster.wait_home()
@@ -121,7 +121,7 @@ def test_each_element_is_handed_out_once_while_leaders_are_killed(cluster: TestC
     cluster.assert_replicas_equal()
 
 
-def test_who_waits_is_served_by_the_next_leader_in_the_order_of_arrival(cluster: TestCluster) -> None:
+def test_the_next_leader_serves_blocked_clients_in_arrival_order(cluster: TestCluster) -> None:
     cluster.wait_home()
     leader, first, second = cluster.nodes
     served: list[tuple[int, bytes]] = []

@@ -1,7 +1,7 @@
-"""Large collections of every type that are written all the time, while nodes are killed, lag, are damaged and merge.
+"""Writes continuously to large collections of every type while nodes are killed, lag, are corrupted and merge.
 
-Each holds the numbers of a range. Its writer adds some at the end and removes some at the beginning, and whatever has
-happened exactly the range must be there.
+Each collection holds a range of numbers. Its writer appends at the end and removes from the start, and after any fault
+the collection must hold exactly that range.
 """
 
 from __future__ import annotations
@@ -164,7 +164,7 @@ def cluster(tmp_path: Path) -> Iterator[TestCluster]:
         yield cluster
 
 
-def test_large_collections_outlive_crashes_lag_and_damage(cluster: TestCluster) -> None:
+def test_large_collections_survive_crashes_lag_and_corruption(cluster: TestCluster) -> None:
     windows = [Window(cluster, f"{kind}{{1}}") for kind in KINDS]
     kept = keys_bytes(cluster.nodes[0])
     doomed = Window(cluster, "set{2}", 200_000)

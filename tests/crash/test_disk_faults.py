@@ -1,4 +1,4 @@
-"""Disks that fail or are full, and clocks that jump, under real nodes."""
+"""Tests real nodes with failing disks, full disks and clock jumps."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def no_room(injector: Injector) -> None:
 
 
 @pytest.mark.parametrize("fails", [sync_of_the_journal, write_of_the_journal, write_of_the_data, no_room])
-def test_a_disk_that_fails_stops_the_node_and_loses_nothing(faulty: Faulty, fails: Callable[[Injector], None]) -> None:
+def test_a_disk_failure_stops_the_node_and_loses_nothing(faulty: Faulty, fails: Callable[[Injector], None]) -> None:
     """Never tried again, never acknowledged: a process that starts anew reads what is really there."""
     cluster = faulty.cluster
     victim = cluster.leader(0)
@@ -111,7 +111,7 @@ def test_fsync_errors_on_all_disks_at_once_lose_nothing_acknowledged(faulty: Fau
     check(cluster, writers)
 
 
-def test_a_disk_that_fails_while_a_node_starts_keeps_it_from_starting_and_it_starts_when_healed(faulty: Faulty) -> None:
+def test_a_disk_failure_at_startup_prevents_the_start_until_the_disk_recovers(faulty: Faulty) -> None:
     victim = faulty.cluster.nodes[1]
     with faulty.cluster.nodes[0].client() as client:
         assert client.set("before", "x")
@@ -129,7 +129,7 @@ def test_a_disk_that_fails_while_a_node_starts_keeps_it_from_starting_and_it_sta
 
 
 @pytest.mark.parametrize("at_the_start", [False, True], ids=["met by a read", "met at the start"])
-def test_a_disk_that_cannot_be_read_is_damage_that_repairs_itself(faulty: Faulty, at_the_start: bool) -> None:
+def test_read_errors_are_treated_as_corruption_and_repaired(faulty: Faulty, at_the_start: bool) -> None:
     cluster = faulty.cluster
     victim = cluster.leader(0)
     injector, hits, log_bytes = faulty.injectors[victim.name], 0, victim.log_file.stat().st_size
@@ -156,7 +156,7 @@ def test_a_disk_that_cannot_be_read_is_damage_that_repairs_itself(faulty: Faulty
     cluster.assert_replicas_equal()
 
 
-def test_a_slow_disk_of_one_node_is_not_noticed_by_clients_of_others(faulty: Faulty) -> None:
+def test_a_slow_disk_on_one_node_does_not_affect_clients_of_others(faulty: Faulty) -> None:
     """The majority does not wait for it."""
     cluster = faulty.cluster
     victim = cluster.nodes[2]
@@ -170,7 +170,7 @@ def test_a_slow_disk_of_one_node_is_not_noticed_by_clients_of_others(faulty: Fau
     check(cluster, writers)
 
 
-def test_too_little_room_refuses_writes_as_not_applied_and_reads_go_on(faulty: Faulty) -> None:
+def test_low_disk_space_rejects_writes_as_not_applied_and_serves_reads(faulty: Faulty) -> None:
     """On any file system: more headroom is asked for than there is, at every node, as any may lead by then."""
     cluster = faulty.cluster
     (key,) = cluster.keys_of_shard(0, 1, "room")
@@ -207,7 +207,7 @@ def _refusal(client: redis.Redis, key: str, value: str) -> str:
     return ""
 
 
-def test_disks_that_are_really_full_refuse_writes_and_come_back(tmp_path: Path) -> None:
+def test_nodes_with_really_full_disks_reject_writes_and_recover(tmp_path: Path) -> None:
     """File systems of a few megabytes; without the right to mount them, the two tests above must do."""
     reason = why_not()
     if reason is not None:
@@ -228,7 +228,7 @@ def unix_ms(cluster: TestCluster, number: int) -> int:
 
 
 @pytest.mark.parametrize("how", ["library", "python"])
-def test_the_clock_of_a_node_can_be_shifted_and_its_disk_made_to_fail(
+def test_both_injectors_can_shift_the_clock_and_fail_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     """By the preloaded library and by what stands for it without a compiler: the tests above work with either."""
@@ -258,7 +258,7 @@ def is_stored(node: NodeProcess, key: str) -> bool:
     return True
 
 
-def test_a_key_that_was_seen_to_be_gone_stays_gone_when_clocks_jump_back_and_leaders_change(faulty: Faulty) -> None:
+def test_an_expired_key_stays_expired_when_clocks_jump_back_and_leaders_change(faulty: Faulty) -> None:
     cluster = faulty.cluster
     keys = [cluster.keys_of_shard(shard, 1, "gone")[0] for shard in range(3)]
     with cluster.nodes[0].client() as client:
@@ -296,7 +296,7 @@ def test_a_follower_whose_clock_is_ahead_expires_nothing(faulty: Faulty) -> None
     faulty.injectors[follower.name].shift_clock(0)
 
 
-def test_clocks_that_jump_back_do_not_cut_short_or_undo_what_was_acknowledged(faulty: Faulty) -> None:
+def test_backward_clock_jumps_do_not_shorten_or_undo_acknowledged_writes(faulty: Faulty) -> None:
     cluster = faulty.cluster
     keys = [cluster.keys_of_shard(shard, 1, "kept")[0] for shard in range(3)]
     with cluster.nodes[0].client() as client:

@@ -1,4 +1,6 @@
-"""Nodes killed, stopped and cut off under writes: nothing acknowledged is lost, nothing is done twice, clients wait."""
+"""When nodes are killed, stopped or partitioned, clients wait, and no write is lost once acknowledged or applied
+twice.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,7 @@ def test_killing_a_leader_loses_nothing_and_clients_of_other_nodes_only_wait(clu
     check(cluster, writers)
 
 
-def test_killing_two_nodes_stops_the_shards_and_bringing_one_back_goes_on_where_they_were(cluster: TestCluster) -> None:
+def test_shards_stop_without_a_majority_and_resume_when_one_node_returns(cluster: TestCluster) -> None:
     with writing(cluster.nodes) as writers:
         first, second, _ = cluster.nodes
         first.kill()
@@ -66,7 +68,7 @@ def test_killing_two_nodes_stops_the_shards_and_bringing_one_back_goes_on_where_
     check(cluster, writers)
 
 
-def test_power_cut_of_all_nodes_under_writes_loses_nothing_acknowledged(cluster: TestCluster) -> None:
+def test_power_loss_on_all_nodes_under_writes_loses_nothing_acknowledged(cluster: TestCluster) -> None:
     for _ in range(2):
         with writing(cluster.nodes) as writers:
             go_on(writers, 60)
@@ -76,7 +78,7 @@ def test_power_cut_of_all_nodes_under_writes_loses_nothing_acknowledged(cluster:
         check(cluster, writers)
 
 
-def test_rolling_restart_under_load_costs_no_client_an_error(cluster: TestCluster) -> None:
+def test_a_rolling_restart_under_load_causes_no_client_error(cluster: TestCluster) -> None:
     with writing(cluster.nodes) as writers:
         for node in cluster.nodes:
             others = elsewhere(writers, node)
@@ -112,7 +114,7 @@ def test_a_cluster_client_follows_the_leaders_through_a_failover(cluster: TestCl
     cluster.assert_replicas_equal()
 
 
-def test_a_leader_that_was_frozen_does_not_answer_from_the_past_when_it_wakes(cluster: TestCluster) -> None:
+def test_a_frozen_leader_serves_no_stale_read_when_it_resumes(cluster: TestCluster) -> None:
     """Its lease ran out while it did not run: it must ask, not answer what it remembers."""
     (key,) = cluster.keys_of_shard(0, 1, "frozen")
     leader = cluster.leader(0)
@@ -127,7 +129,7 @@ def test_a_leader_that_was_frozen_does_not_answer_from_the_past_when_it_wakes(cl
         assert at_leader.get(key) == b"new"
 
 
-def test_writes_at_a_frozen_and_deposed_leader_end_once(cluster: TestCluster) -> None:
+def test_writes_to_a_frozen_and_deposed_leader_are_applied_at_most_once(cluster: TestCluster) -> None:
     with writing(cluster.nodes) as writers:
         leader = cluster.leader(1)
         leader.freeze()
@@ -139,7 +141,7 @@ def test_writes_at_a_frozen_and_deposed_leader_end_once(cluster: TestCluster) ->
     check(cluster, writers)
 
 
-def test_killing_a_follower_is_not_noticed_by_clients_of_other_nodes(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_killing_a_follower_does_not_affect_clients_of_other_nodes(tmp_path_factory: pytest.TempPathFactory) -> None:
     with running_cluster(tmp_path_factory.mktemp("follower"), shards=1, ELECTION_TIMEOUT_MS="2000") as cluster:
         cluster.wait_home()
         leader, (follower, other) = cluster.leader(0), cluster.followers(0)
@@ -155,7 +157,7 @@ def test_killing_a_follower_is_not_noticed_by_clients_of_other_nodes(tmp_path_fa
         check(cluster, writers)
 
 
-def test_sigterm_answers_what_is_under_way_and_ends_with_status_0(cluster: TestCluster) -> None:
+def test_sigterm_answers_in_flight_commands_and_exits_with_status_0(cluster: TestCluster) -> None:
     node = cluster.nodes[1]
     with writing([node], 4) as writers:
         node.signal(signal.SIGTERM)

@@ -1,5 +1,7 @@
-"""`respkv import` from a running server while nodes of the cluster are killed, or that server is restarted: each write
-comes over once, or the import ends and says why."""
+"""Tests a live `respkv import` while target nodes are killed or the source server restarts.
+
+Each write must be imported exactly once, or the import must end with an explanation.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,7 @@ def write(port: int, is_over: threading.Event) -> None:
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_an_import_goes_on_when_its_node_is_killed(tmp_path: Path, nodes: int) -> None:
+def test_an_import_continues_when_its_target_node_is_killed(tmp_path: Path, nodes: int) -> None:
     is_over = threading.Event()
     command = [sys.executable, "-m", "respkv"]
     with running_redis(tmp_path) as port, running_cluster(tmp_path / "cluster", nodes=nodes, shards=nodes) as cluster:
@@ -76,7 +78,7 @@ def wait_for(client: redis.Redis, count: bytes | None) -> None:
     wait_until(lambda: client.get("counter") == count, "writes that follow")
 
 
-def test_an_import_goes_on_when_the_old_server_is_restarted(tmp_path: Path) -> None:
+def test_an_import_continues_when_the_source_restarts(tmp_path: Path) -> None:
     """Also the second time, when it has another history."""
     port, process = free_ports(1), None
     with respkv.Server() as server:
@@ -97,7 +99,7 @@ def test_an_import_goes_on_when_the_old_server_is_restarted(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("keeps_data", [False, True])
-def test_an_import_ends_when_the_old_server_was_killed(tmp_path: Path, keeps_data: bool) -> None:
+def test_an_import_ends_when_the_source_was_killed(tmp_path: Path, keeps_data: bool) -> None:
     """That cannot go on then, whether it has its data or not. What had come is there."""
     option = ("--appendonly", "yes" if keeps_data else "no")
     with respkv.Server() as server:
@@ -117,7 +119,7 @@ def test_an_import_ends_when_the_old_server_was_killed(tmp_path: Path, keeps_dat
         assert ours.get("counter") == b"1001"
 
 
-def test_an_import_ends_when_the_old_server_is_killed_while_it_sends_its_data(tmp_path: Path) -> None:
+def test_an_import_ends_when_the_source_is_killed_during_the_snapshot(tmp_path: Path) -> None:
     slowly = ("--repl-diskless-sync-delay", "0", "--rdb-key-save-delay", "100000")
     with respkv.Server() as server:
         with running_redis(tmp_path, *slowly) as port:

@@ -1,5 +1,4 @@
-"""A large value on a real cluster: every node takes and gives it, nobody else notices, a crash leaves it whole or
-absent."""
+"""A large value can be written and read through any node, does not stall other clients, and is atomic in a crash."""
 
 from __future__ import annotations
 
@@ -60,7 +59,7 @@ def write(node: NodeProcess, key: str, content: Content, outcome: list[str]) -> 
             outcome.append(str(answer))
 
 
-def test_a_leader_killed_while_a_large_value_is_written_leaves_it_whole_or_absent(cluster: TestCluster) -> None:
+def test_a_large_write_is_atomic_when_the_leader_is_killed(cluster: TestCluster) -> None:
     rng = random.Random(7)
     for attempt in range(2):
         key, content = cluster.keys_of_shard(2, 1, f"killed{attempt}")[0], Content(BYTES // 2, attempt)

@@ -54,7 +54,7 @@ def replies_to(wire: Wire, *commands: str) -> list[Any]:
     return [wire.reply() for _ in commands]
 
 
-def test_one_command(wire: Wire) -> None:
+def test_an_oversized_reply_to_one_command_is_an_error(wire: Wire) -> None:
     for command in (
         "SRANDMEMBER {t}set -1000000",
         "HMGET {t}hash" + " f" * 10_000,
@@ -66,13 +66,13 @@ def test_one_command(wire: Wire) -> None:
     assert TOO_LARGE in str(wire("EVAL return(redis.call('srandmember',KEYS[1],-1000000)) 1 {t}set"))
 
 
-def test_a_transaction_is_not_applied(wire: Wire) -> None:
+def test_a_transaction_with_an_oversized_reply_is_not_applied(wire: Wire) -> None:
     *_, reply = replies_to(wire, "MULTI", "HDEL {t}hash f", *["SRANDMEMBER {t}set -500"] * 20, "EXEC")
     assert str(reply).startswith(TOO_LARGE)
     assert wire("HEXISTS {t}hash f") == 1
 
 
-def test_a_command_that_spans_shards(cluster: TestCluster) -> None:
+def test_an_oversized_cross_shard_reply_is_an_error(cluster: TestCluster) -> None:
     """Each shard's part is below the limit."""
     first, second = (cluster.keys_of_shard(shard, 1)[0] for shard in (0, 1))
     with Wire(cluster.leader(0).port) as wire:
@@ -81,7 +81,7 @@ def test_a_command_that_spans_shards(cluster: TestCluster) -> None:
         assert str(wire("MGET" + f" {first}" * 510 + f" {second}" * 10)).startswith(TOO_LARGE)
 
 
-def test_a_pipeline_behind_a_write_loses_nothing(wire: Wire) -> None:
+def test_a_pipeline_after_a_write_loses_nothing(wire: Wire) -> None:
     wire("DEL {t}list")
     reads = ["SRANDMEMBER {t}set -20", *["SRANDMEMBER {t}set -500"] * 3]
     pushed, first, *others, popped = replies_to(wire, "RPUSH {t}list a", *reads, "LPOP {t}list")

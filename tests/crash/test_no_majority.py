@@ -1,4 +1,4 @@
-"""What a client is told when there is no outcome: "not applied" must be true, and "may have been applied" honest."""
+"""Errors without a majority must be accurate: "not applied" is a guarantee, and "may have been applied" is unknown."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ UNKNOWN = "^TIMEOUT .*the command may have been applied$"
 
 
 @pytest.mark.parametrize("cluster_view", [False, True], ids=["standalone view", "cluster view"])
-def test_without_a_leader_a_command_waits_and_is_then_refused_as_not_applied(
+def test_without_a_leader_a_command_waits_and_then_fails_as_not_applied(
     cluster: TestCluster, cluster_view: bool
 ) -> None:
     survivor, *others = cluster.nodes
@@ -80,7 +80,7 @@ def test_without_a_leader_a_command_waits_and_is_then_refused_as_not_applied(
             assert client.exists("refused") == 0
 
 
-def test_a_command_that_finds_no_leader_is_done_as_soon_as_there_is_one(cluster: TestCluster) -> None:
+def test_a_command_waiting_for_a_leader_runs_once_one_is_elected(cluster: TestCluster) -> None:
     survivor, second, third = cluster.nodes
     second.kill()
     third.kill()
@@ -95,7 +95,7 @@ def test_a_command_that_finds_no_leader_is_done_as_soon_as_there_is_one(cluster:
     cluster.wait_ready()
 
 
-def test_a_write_without_outcome_may_have_been_applied_and_later_is_or_is_not_for_all(cluster: TestCluster) -> None:
+def test_a_write_with_unknown_outcome_resolves_the_same_way_on_all_nodes(cluster: TestCluster) -> None:
     leader, followers = cluster.leader(0), cluster.followers(0)
     with leader.client() as client:
         assert client.set("unknown", "before")
@@ -114,7 +114,7 @@ def test_a_write_without_outcome_may_have_been_applied_and_later_is_or_is_not_fo
     assert found in ({b"before"}, {b"after"})
 
 
-def test_a_forwarded_write_without_outcome_may_have_been_applied(cluster: TestCluster) -> None:
+def test_a_forwarded_write_with_unknown_outcome_is_reported_as_possibly_applied(cluster: TestCluster) -> None:
     leader, (follower, other) = cluster.leader(0), cluster.followers(0)
     with follower.client() as client:
         assert client.set("forwarded", "before")
@@ -128,7 +128,7 @@ def test_a_forwarded_write_without_outcome_may_have_been_applied(cluster: TestCl
     cluster.assert_replicas_equal()
 
 
-def test_a_leader_without_majority_serves_no_reads_from_the_past(cluster: TestCluster) -> None:
+def test_a_leader_without_a_majority_serves_no_stale_reads(cluster: TestCluster) -> None:
     leader, followers = cluster.leader(0), cluster.followers(0)
     with leader.client() as client:
         assert client.set("old", "value")

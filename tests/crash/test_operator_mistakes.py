@@ -133,7 +133,7 @@ def test_wrong_directories_are_refused_while_the_other_nodes_serve(tmp_path: Pat
         assert keys(n3) == {"first", "second"}
 
 
-def test_directories_without_a_manifest_are_vetted_at_their_first_start(tmp_path: Path, foreign: Path) -> None:
+def test_directories_without_a_manifest_are_validated_at_their_first_start(tmp_path: Path, foreign: Path) -> None:
     with cluster_with(tmp_path / "cluster", "first") as cluster:
         n1, n2, n3 = cluster.nodes
         assert n3.stop() == 0
@@ -217,7 +217,7 @@ def test_a_single_node_becomes_a_cluster_only_if_all_nodes_have_its_data(tmp_pat
         assert keys(n3) == {"first"}
 
 
-def test_the_example_secret_founds_no_public_cluster_but_an_existing_one_keeps_working(tmp_path: Path) -> None:
+def test_the_example_secret_cannot_create_a_public_cluster_but_an_existing_one_keeps_working(tmp_path: Path) -> None:
     with running_cluster(tmp_path, shards=1, start=False, CLUSTER_SECRET=EXAMPLE_SECRET) as cluster:
         n1, _, n3 = cluster.nodes
         public = {"RESPKV_BIND": "127.0.0.1 -192.0.2.1"}  # an optional address that this machine does not have

@@ -1,6 +1,6 @@
-"""Links cut in one direction or both: the side without a majority answers nothing, the other does not notice for long.
+"""Tests one-way and two-way partitions: the minority side serves nothing, and the majority side recovers quickly.
 
-The links are proxies (`tests.crash.network.Mesh`), which works everywhere; the last test lets the kernel cut them.
+The links are proxies (`tests.crash.network.Mesh`), which work everywhere. The last test partitions in the kernel.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def cut(shared: Cut) -> Cut:
     return shared
 
 
-def test_a_cut_is_in_one_direction_only_and_what_was_sent_arrives_after_healing(cut: Cut) -> None:
+def test_a_cut_is_one_way_and_delivers_buffered_data_after_healing(cut: Cut) -> None:
     """The other tests stand on this: a follower that is not heard hears its leader, and the other way round."""
     cut.cluster.wait_home()
     leader = cut.cluster.leader(0)
@@ -83,7 +83,7 @@ def test_a_cut_is_in_one_direction_only_and_what_was_sent_arrives_after_healing(
     cut.cluster.assert_replicas_equal()
 
 
-def test_a_partitioned_leader_answers_nothing_stale(cut: Cut) -> None:
+def test_a_partitioned_leader_serves_no_stale_reads(cut: Cut) -> None:
     """It may answer what it had while nobody else could have written; from the first new write on it must not."""
     (key,) = cut.cluster.keys_of_shard(0, 1, "stale")
     leader = cut.cluster.leader(0)
@@ -133,7 +133,7 @@ def deaf(cut: Cut, leader: NodeProcess) -> None:
 
 
 @pytest.mark.parametrize("how", [Cut.isolate, mute, deaf], ids=["both ways", "is not heard", "hears nobody"])
-def test_clients_of_the_majority_only_wait_when_a_leader_is_cut_off(
+def test_majority_side_clients_only_wait_when_a_leader_is_partitioned(
     cut: Cut, how: Callable[[Cut, NodeProcess], object]
 ) -> None:
     with writing(cut.cluster.nodes) as writers:
@@ -146,7 +146,7 @@ def test_clients_of_the_majority_only_wait_when_a_leader_is_cut_off(
     check(cut.cluster, writers)
 
 
-def test_a_write_at_a_partitioned_leader_is_never_acknowledged_and_for_all_the_same_in_the_end(cut: Cut) -> None:
+def test_a_write_to_a_partitioned_leader_is_never_acknowledged_and_replicas_converge(cut: Cut) -> None:
     (key,) = cut.cluster.keys_of_shard(2, 1, "lonely")
     leader = cut.cluster.leader(2)
     others = cut.isolate(leader)
@@ -163,7 +163,7 @@ def test_a_write_at_a_partitioned_leader_is_never_acknowledged_and_for_all_the_s
     cut.cluster.assert_replicas_equal()
 
 
-def test_a_node_that_comes_back_from_a_partition_does_not_depose_the_leaders(cut: Cut) -> None:
+def test_a_node_that_returns_from_a_partition_does_not_depose_the_leaders(cut: Cut) -> None:
     """It stood for election all the time and nobody heard it: without PreVote its term would be far ahead."""
     cut.cluster.wait_home()  # a leader that goes home meanwhile would begin a term, too
     leaders = cut.cluster.leaders()
@@ -177,7 +177,7 @@ def test_a_node_that_comes_back_from_a_partition_does_not_depose_the_leaders(cut
     assert {shard: fields["term"] for shard, fields in others[0].shards().items()} == terms
 
 
-def test_links_cut_by_the_kernel_itself_lose_nothing() -> None:
+def test_kernel_level_partitions_lose_nothing() -> None:
     """Packets vanish without a word, as on a real network. Where there are no namespaces, proxies cut the links."""
     reason = why_not()
     network = "namespaces" if reason is None else "mesh"

@@ -1,4 +1,4 @@
-"""Leaders go to the node that nearly all clients ask, and return when those have gone elsewhere; nothing is lost."""
+"""Leadership moves to the node that receives nearly all requests, and back when clients leave, without data loss."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def test_leaders_follow_the_clients_and_return(tmp_path: Path) -> None:
         assert {key: int(n3.call("GET", key)) for key in counting.sums} == counting.sums
 
 
-def test_clients_that_ask_the_leaders_move_none(tmp_path: Path) -> None:
+def test_clients_that_connect_to_the_leaders_cause_no_transfer(tmp_path: Path) -> None:
     with sensitive_cluster(tmp_path, shards=2) as cluster:
         wait_until(lambda: leaders(cluster) == {"n1", "n2"}, "n1 and n2 lead")
         ports = [cluster[name].cluster_port for name in ("n1", "n2", "n3")]
@@ -106,7 +106,7 @@ def test_clients_that_ask_the_leaders_move_none(tmp_path: Path) -> None:
         assert counting.errors == []
 
 
-def test_leaders_stay_where_they_are_if_that_is_wanted(tmp_path: Path) -> None:
+def test_leaders_do_not_move_when_follow_clients_is_off(tmp_path: Path) -> None:
     with sensitive_cluster(tmp_path, shards=3, CLUSTER_FOLLOW_CLIENTS="no") as cluster:
         spread = {"n1", "n2", "n3"}
         wait_until(lambda: leaders(cluster) == spread, "each node leads a shard")

@@ -1,4 +1,4 @@
-"""Queues in lists, streams and sorted sets while nodes are killed: `python -m tests.crash queues` takes its time."""
+"""Tests list, stream and sorted set queues while nodes are killed. `python -m tests.crash queues` runs longer."""
 
 from __future__ import annotations
 
@@ -10,6 +10,6 @@ from tests.support.cluster import running_cluster
 SECONDS = 10.0
 
 
-def test_no_job_is_lost_or_seen_again_once_it_is_acknowledged(tmp_path: Path) -> None:
+def test_no_job_is_lost_or_redelivered_after_it_is_acknowledged(tmp_path: Path) -> None:
     with running_cluster(tmp_path / "cluster", shards=1) as cluster:
         queues.run(cluster, SECONDS)

@@ -1,4 +1,4 @@
-"""Nodes whose files were damaged or lost are refilled by the others; nothing acknowledged is lost meanwhile."""
+"""Nodes with corrupt or lost files are repaired from the other replicas without losing acknowledged writes."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def is_repaired(node: NodeProcess) -> bool:
     "damage",
     [flip_in_data, lose_a_data_file, flip_in_journal, lose_journal, lose_segments, lose_a_shard, lose_everything],
 )
-def test_a_node_with_damaged_or_lost_files_is_refilled_while_the_others_serve(
+def test_a_node_with_corrupt_or_lost_files_is_repaired_while_the_others_serve(
     cluster: TestCluster, damage: Callable[[NodeProcess], None]
 ) -> None:
     cluster.start()
@@ -160,7 +160,7 @@ def assert_repairs_itself(cluster: TestCluster, victim: NodeProcess, log_bytes: 
 
 
 @pytest.mark.parametrize("command", ["GET", "STRLEN"])
-def test_a_read_that_meets_damage_is_answered_by_another_replica(cluster: TestCluster, command: str) -> None:
+def test_a_read_that_hits_corruption_is_served_by_another_replica(cluster: TestCluster, command: str) -> None:
     cluster.start()
     cluster.wait_home()
     victim = cluster.leader(1)
@@ -173,7 +173,7 @@ def test_a_read_that_meets_damage_is_answered_by_another_replica(cluster: TestCl
     assert_repairs_itself(cluster, victim, log_bytes, pid)
 
 
-def test_a_write_that_meets_damage_is_done_once_or_its_outcome_is_called_unknown(cluster: TestCluster) -> None:
+def test_a_write_that_hits_corruption_is_applied_once_or_reported_as_unknown(cluster: TestCluster) -> None:
     """APPEND reads where it is run: on the leader."""
     cluster.start()
     cluster.wait_home()
@@ -195,7 +195,7 @@ def test_a_write_that_meets_damage_is_done_once_or_its_outcome_is_called_unknown
     assert_repairs_itself(cluster, victim, log_bytes, pid)
 
 
-def test_damage_that_a_digest_meets_on_a_follower_is_repaired(cluster: TestCluster) -> None:
+def test_corruption_found_by_a_digest_on_a_follower_is_repaired(cluster: TestCluster) -> None:
     cluster.start()
     victim = cluster.followers(1)[0]
     log_bytes, pid = victim.log_file.stat().st_size, victim.pid
@@ -205,7 +205,7 @@ def test_damage_that_a_digest_meets_on_a_follower_is_repaired(cluster: TestClust
     assert ask(victim, "GET", key) == VALUE
 
 
-def test_damage_that_a_merge_meets_is_repaired(cluster: TestCluster) -> None:
+def test_corruption_found_by_a_merge_is_repaired(cluster: TestCluster) -> None:
     cluster.start()
     victim = cluster.followers(1)[0]
     log_bytes, pid = victim.log_file.stat().st_size, victim.pid
@@ -223,7 +223,7 @@ def test_damage_that_a_merge_meets_is_repaired(cluster: TestCluster) -> None:
     assert_repairs_itself(cluster, victim, log_bytes, pid)
 
 
-def test_a_damaged_leader_does_not_hand_its_damage_on_to_a_node_that_lost_everything(cluster: TestCluster) -> None:
+def test_a_leader_does_not_propagate_corruption_to_a_wiped_node(cluster: TestCluster) -> None:
     cluster.start()
     cluster.wait_home()
     leader, (empty, _) = cluster.leader(1), cluster.followers(1)

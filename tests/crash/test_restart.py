@@ -1,4 +1,4 @@
-"""What a directory remembers: clean stops and starts, nodes that missed much, two processes that want the same."""
+"""Tests restarts on an existing directory: clean shutdown, catch-up of lagging nodes, and the directory lock."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_a_node_that_missed_more_than_the_journal_keeps_catches_up_by_snapshot(c
     cluster.assert_replicas_equal()
 
 
-def test_killing_a_node_while_it_installs_a_snapshot_leaves_it_able_to_catch_up(cluster: TestCluster) -> None:
+def test_a_node_killed_while_installing_a_snapshot_still_catches_up(cluster: TestCluster) -> None:
     missing = cluster.nodes[1]
     missing.kill()
     with cluster.nodes[0].client() as client:
@@ -112,7 +112,7 @@ def respkv_cluster(directory: Path) -> Iterator[subprocess.Popen[str]]:
         process.wait(10)
 
 
-def test_respkv_cluster_stopped_and_run_again_has_its_data(tmp_path: Path) -> None:
+def test_respkv_cluster_keeps_its_data_across_a_restart(tmp_path: Path) -> None:
     cluster = TestCluster(tmp_path / "cluster")
     for round_ in range(2):
         with respkv_cluster(cluster.directory), redis.Redis(port=cluster.port + round_, socket_timeout=10) as client:

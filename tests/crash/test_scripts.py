@@ -1,4 +1,4 @@
-"""Scripts while leaders die: what they have acknowledged stays, and nothing is done twice or in part."""
+"""When leaders are killed, acknowledged script writes persist and no script is applied twice or partially."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
         yield cluster
 
 
-def test_scripts_of_a_killed_leader_are_done_once_or_told_as_not_applied(cluster: TestCluster) -> None:
+def test_scripts_of_a_killed_leader_run_once_or_are_reported_as_not_applied(cluster: TestCluster) -> None:
     with writing(cluster.nodes, scripts=True) as writers:
         for _ in range(3):
             leader = cluster.leader(0)
@@ -29,7 +29,7 @@ def test_scripts_of_a_killed_leader_are_done_once_or_told_as_not_applied(cluster
     check(cluster, writers)
 
 
-def test_a_lock_that_is_held_when_its_leader_is_killed_is_still_held_by_one(cluster: TestCluster) -> None:
+def test_a_lock_keeps_a_single_holder_when_its_leader_is_killed(cluster: TestCluster) -> None:
     leader = cluster.leader(0)
     mine, other = (node.client() for node in cluster.nodes if node is not leader)
     lock = mine.lock("lock", timeout=60)

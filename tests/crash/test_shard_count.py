@@ -1,4 +1,4 @@
-"""Nodes whose configuration does not say how many shards there are agree; an older cluster keeps what it has."""
+"""Nodes without a configured shard count agree on one, and an existing cluster keeps its count."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def say_no_number(node: NodeProcess) -> None:
 
 
 @pytest.mark.parametrize(("order", "replicas"), [("123", 3), ("321", 3), ("231", 1)])
-def test_new_nodes_agree_on_one_shard_in_whatever_order_they_come(order: str, replicas: int, tmp_path: Path) -> None:
+def test_new_nodes_agree_on_one_shard_in_any_start_order(order: str, replicas: int, tmp_path: Path) -> None:
     with running_cluster(tmp_path, shards=1, replicas=replicas, start=False) as cluster:
         for node in cluster.nodes:
             say_no_number(node)
@@ -39,9 +39,7 @@ def test_new_nodes_agree_on_one_shard_in_whatever_order_they_come(order: str, re
 
 
 @pytest.mark.parametrize(("replicas", "lost"), [(3, 0), (3, 2), (1, 0)])
-def test_a_node_that_lost_everything_learns_the_number_from_the_others(
-    replicas: int, lost: int, tmp_path: Path
-) -> None:
+def test_a_wiped_node_learns_the_shard_count_from_its_peers(replicas: int, lost: int, tmp_path: Path) -> None:
     with running_cluster(tmp_path, shards=3, replicas=replicas) as cluster:
         victim, other = cluster.nodes[lost], cluster.nodes[1]
         keys = cluster.keys_of_shard(1, 10)  # with one replica they are on the other node

@@ -1,4 +1,4 @@
-"""Virtual machines that stand still for a while, and their clocks with them."""
+"""Tests nodes whose virtual machine is paused, which also stops its clocks."""
 
 from __future__ import annotations
 
@@ -14,9 +14,7 @@ STOOD_S = 1.5  # by then another node leads
 
 
 @pytest.mark.parametrize("read_mode", ["lease", "readindex"])
-def test_a_leader_whose_machine_stood_still_answers_with_what_was_written_meanwhile(
-    tmp_path: Path, read_mode: str
-) -> None:
+def test_a_leader_serves_no_stale_read_after_its_vm_was_paused(tmp_path: Path, read_mode: str) -> None:
     """By its clocks its lease lasts. What the new leader has sent it comes before what clients ask then."""
     with running_cluster(tmp_path / "cluster", shards=1, start=False, READ_MODE=read_mode) as cluster:
         injectors = {node.name: Injector(node) for node in cluster.nodes}

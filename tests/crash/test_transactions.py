@@ -1,7 +1,7 @@
-"""Transactions from every node while nodes are killed: each happens once or not at all, and no update is lost.
+"""While nodes are killed, each transaction is applied once or not at all, and no update is lost.
 
-Clients count with WATCH, GET, MULTI, SET, APPEND, EXEC on keys that all of them share, and remember what they were
-told. The APPEND notes in the same transaction who has counted, so that what happened can be read afterwards.
+Clients on every node increment shared counters with WATCH, GET, MULTI, SET, APPEND and EXEC, and record the replies.
+The APPEND logs the client's identity in the same transaction, so the history can be checked afterwards.
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ def check(cluster: TestCluster, tags: Sequence[str], tellers: Sequence[Teller]) 
     cluster.assert_replicas_equal()
 
 
-def test_counting_through_kills_of_each_leader_loses_nothing(tmp_path: Path) -> None:
+def test_counters_lose_no_update_when_each_leader_is_killed(tmp_path: Path) -> None:
     with running_cluster(tmp_path) as cluster:
         cluster.wait_home()
         tags = [cluster.keys_of_shard(shard, 1)[0].split("{")[1].split("}")[0] for shard in range(3)]
@@ -140,7 +140,7 @@ def test_counting_through_kills_of_each_leader_loses_nothing(tmp_path: Path) -> 
         check(cluster, tags, tellers)
 
 
-def test_counting_through_the_loss_of_all_nodes_loses_nothing(tmp_path: Path) -> None:
+def test_counters_lose_no_update_when_all_nodes_are_killed(tmp_path: Path) -> None:
     with running_cluster(tmp_path) as cluster:
         tags = [cluster.keys_of_shard(0, 1)[0].split("{")[1].split("}")[0]]
         with counting(cluster, tags) as tellers:

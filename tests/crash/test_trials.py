@@ -1,6 +1,6 @@
-"""All kinds of faults, one after the other, under clients of every command; and that a trial would notice.
+"""Runs every fault in sequence under clients that use every command, and checks that a trial detects violations.
 
-Short trials with fixed seeds; `make crash` goes on for as long as wanted.
+These are short trials with fixed seeds; `make crash` runs for any duration.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ THE_REST = tuple(name for name in nemesis.FAULTS if name not in PROCESSES and na
     [(PROCESSES, 3), (NETWORK, 3), (THE_REST, 3), (FIVE, 5)],
     ids=["processes", "network", "disks and clocks", "five nodes"],
 )
-def test_no_fault_loses_or_confuses_anything(tmp_path: Path, kinds: tuple[str, ...], nodes: int) -> None:
+def test_no_fault_causes_data_loss_or_inconsistency(tmp_path: Path, kinds: tuple[str, ...], nodes: int) -> None:
     with Trial(tmp_path / "cluster", seed=11 + nodes, nodes=nodes, CLUSTER_TIMEOUT_MS=FAILOVER_TIMEOUT_MS) as trial:
         for kind in kinds:
             trial.cycle(kind, SHORT_S)
         trial.verify()
 
 
-def test_a_trial_notices_that_an_acknowledged_write_is_gone(tmp_path: Path) -> None:
+def test_a_trial_detects_a_lost_acknowledged_write(tmp_path: Path) -> None:
     with Trial(tmp_path / "cluster") as trial:
         trial.go_on(replies=50)
         trial.stop_clients()
@@ -55,7 +55,7 @@ def test_a_trial_notices_that_an_acknowledged_write_is_gone(tmp_path: Path) -> N
             trial.verify()
 
 
-def test_a_trial_notices_an_error_at_a_client_that_a_fault_spares(tmp_path: Path) -> None:
+def test_a_trial_detects_an_error_on_a_client_that_the_fault_should_not_affect(tmp_path: Path) -> None:
     with Trial(tmp_path / "cluster") as trial:
         for node in trial.cluster.nodes:
             node.call("CONFIG", "SET", "cluster-timeout-ms", "100")  # less than an election takes

@@ -1,4 +1,4 @@
-"""WAIT tells how many followers hold what was written, through every node, also while a node does not answer."""
+"""WAIT reports how many followers have a write, through every node, even while one node is unresponsive."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def waits(cluster: TestCluster, name: str, command: str) -> tuple[object, float]
         return wire(command), time.monotonic() - start
 
 
-def test_wait_counts_followers_and_goes_on_when_there_are_enough(tmp_path: Path) -> None:
+def test_wait_counts_followers_and_returns_when_there_are_enough(tmp_path: Path) -> None:
     with running_cluster(tmp_path, nodes=3, shards=2) as cluster:
         wait_until(lambda: set(cluster.leaders().values()) == {"n1", "n2"}, "n1 and n2 lead, n3 does not")
         for name in ("n1", "n2", "n3"):
@@ -48,7 +48,7 @@ def test_wait_counts_followers_and_goes_on_when_there_are_enough(tmp_path: Path)
         cluster.wait_settled()
 
 
-def test_wait_comes_after_the_writes_of_its_pipeline(tmp_path: Path) -> None:
+def test_wait_covers_the_earlier_writes_of_its_pipeline(tmp_path: Path) -> None:
     with running_cluster(tmp_path, nodes=3, shards=2) as cluster:
         wait_until(lambda: set(cluster.leaders().values()) == {"n1", "n2"}, "n1 and n2 lead, n3 does not")
         with Wire(cluster["n3"].port) as wire:  # both shards are led by others

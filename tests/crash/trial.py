@@ -1,12 +1,12 @@
-"""A trial: a cluster of real nodes with clients of every command on it, faults, and what must hold afterwards.
+"""A trial runs clients of every command on a real cluster, injects faults and then verifies the invariants.
 
     with Trial(directory, seed=1) as trial:
-        trial.cycle("kill the leader")      # begins, lasts, ends; then the cluster must be whole again by itself
+        trial.cycle("kill the leader")      # injects and ends the fault; the cluster must then recover by itself
         trial.verify()                      # stops the clients and checks everything
 
-After each fault every node that stopped for it (killed by us, or by itself for a disk that failed) is started again
-once and must come back. Clients of nodes that a fault spares may wait but must see no error. `verify` reads every key
-through every node, compares the replicas, and has the history checked for linearizability by tests.sim.
+After each fault, every node that stopped (killed by the trial, or by its own disk failure) is restarted once and must
+recover. Clients of nodes that a fault spares may wait but must see no error. `verify` reads every key through every
+node, compares the replicas, and checks the history for linearizability with tests.sim.
 """
 
 from __future__ import annotations

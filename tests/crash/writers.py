@@ -1,12 +1,12 @@
-"""Clients that write without pause and remember what they were told: acknowledged, not applied, or not known.
+"""Clients that write continuously and record each outcome: acknowledged, not applied, or unknown.
 
-Each writer has a connection to one node, which it makes anew when it breaks, and keys of its own: counters that it
-increments and keys that it sets once, each with a value of its own, spread over all shards. It sends a few commands at
-a time and pairs replies with them in order; what had no reply when the connection broke may have been applied. Now and
-then it sends nothing but pipelines of SETs for a while.
+Each writer connects to one node and reconnects after a failure. It has its own keys on all shards: counters that it
+increments, and keys that it sets once to a unique value. It pipelines a few commands at a time and matches replies in
+order; commands in flight when the connection breaks may have been applied. Occasionally it sends only pipelines of SETs
+for a while.
 
-`check` holds a server to it: every acknowledged SET is there, a SET that was refused as not applied is not, and each
-counter has at least the acknowledged and at most the acknowledged and unknown increments.
+`check` verifies that every acknowledged SET is present, that a SET rejected as not applied is absent, and that each
+counter lies between its acknowledged increments and those plus the unknown ones.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Fuzzing for as long as wanted: `python -m tests.fuzz [--seconds N] [--target NAME] [--seed N] [--engine atheris]`.
+"""Runs the fuzzer for any duration: `python -m tests.fuzz [--seconds N] [--target NAME] [--seed N] [--engine atheris]`.
 
-The targets take turns; each case is made from a seed of its own, counted up from `--seed`, or from the clock when that
-is 0. A failure prints target and seed; `--target NAME --seed N --seconds 0` runs that case alone. A case that takes
-longer than a minute ends the process with a traceback of where it is. Exits with 1 if anything failed.
+The targets run round-robin. Each case has its own seed, counting up from `--seed`, or from the clock if that is 0. A
+failure prints its target and seed, and `--target NAME --seed N --seconds 0` replays that case. A case that runs longer
+than a minute ends the process with a traceback. The exit status is 1 if anything failed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What clients and operators may send: RESP, inline commands, glob patterns, arguments of commands, configuration."""
+"""Fuzz targets for client and operator input: RESP, inline commands, glob patterns, arguments and configuration."""
 
 from __future__ import annotations
 

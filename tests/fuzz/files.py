@@ -1,8 +1,8 @@
-"""What may be on a disk: journals and data files after any accident, or replaced by anything.
+"""Fuzz targets for journals and data files that are corrupted or replaced with arbitrary bytes.
 
-The oracle knows every state that the files went through. What opens after an accident must show one of them, value by
-value; all else must be refused as damage. CRCs would hide most of the readers' code from mutated bytes, so parts of the
-targets make the checksums right again.
+The oracle knows every state that the files went through. Files that open after corruption must match one of those
+states, value by value; anything else must be rejected as corrupt. CRCs would keep mutated bytes from reaching most of
+the readers' code, so some cases recompute the checksums.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What may come over the peer port: any bytes before the handshake, bad messages of a node that knows the secret."""
+"""Fuzz targets for the peer port: arbitrary bytes before the handshake, and bad messages from an authenticated peer."""
 
 from __future__ import annotations
 

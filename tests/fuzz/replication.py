@@ -1,4 +1,4 @@
-"""What the source of an import may send: the reply to PSYNC, the snapshot and the replication stream.
+"""Fuzz target for input from an import's source: the reply to PSYNC, the snapshot and the replication stream.
 
 The import's own classes run against a scripted socket and a target that discards commands. Nothing uses the network.
 """

@@ -1,7 +1,7 @@
-"""Where fuzzed values come from: a `random.Random`, whoever drives it, and what is made from it.
+"""Generates fuzzed values from a `random.Random`, independently of the fuzzing engine.
 
-A target takes a `Random` and nothing else. Hypothesis hands in one that it can shrink; the long run one for each seed,
-so that a failing seed replays exactly; atheris one that spends the bytes it has found by coverage.
+A target takes only a `Random`. Hypothesis supplies one that it can shrink. The long run supplies one per seed, so that
+a failing seed replays exactly. Atheris supplies one that consumes its coverage-guided input bytes.
 """
 
 from __future__ import annotations

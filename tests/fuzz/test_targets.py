@@ -1,4 +1,4 @@
-"""Every fuzz target with a fixed budget, driven by hypothesis, which shrinks what it finds; `make fuzz` goes on."""
+"""Runs every fuzz target with a fixed budget under Hypothesis, which shrinks failures. `make fuzz` runs longer."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.filterwarnings("error")
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_no_input_gets_more_than_a_refusal(name: str) -> None:
+def test_every_input_is_accepted_or_cleanly_rejected(name: str) -> None:
     target = TARGETS[name]
 
     @settings(max_examples=CASES.get(name, CASES_OTHERWISE), suppress_health_check=list(HealthCheck), database=None)
@@ -29,7 +29,7 @@ def test_no_input_gets_more_than_a_refusal(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_no_input_takes_much_memory(name: str) -> None:
+def test_every_input_uses_bounded_memory(name: str) -> None:
     target = TARGETS[name]
     target(Random(0))  # what is made once
     tracemalloc.start()

@@ -1,7 +1,7 @@
-"""Ordinary jobs of Python libraries: `python jobs.py NAME PORT`.
+"""Typical workloads of Python libraries: `python jobs.py NAME PORT`.
 
-Each function connects as its library does, starts the library's workers, and returns a step, which is done over and
-over. What libraries do about a broken connection is left to them and to their defaults.
+Each function connects in the library's usual way, starts its workers, and returns a step that is run repeatedly.
+Handling of broken connections is left to each library's defaults.
 """
 
 from __future__ import annotations

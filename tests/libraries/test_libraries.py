@@ -1,9 +1,9 @@
-"""Libraries do their ordinary jobs on a cluster of three nodes while nodes are killed and come back.
+"""Runs typical library workloads on a three-node cluster while nodes are killed and restarted.
 
-Each works in a program of its own, which prints a line for each job: `done`, or the error that the library raised.
-While the leader is away, and that is another node than the one which the library uses, it must see no error. While its
-own node is away it may, and must go on by itself when that is back: with its own retries, and no other help than that a
-worker which ends is started again.
+Each library runs in its own process, which prints one line per job: `done`, or the error that the library raised. If
+the leader goes down and the library is connected to another node, it must see no error. If its own node goes down it
+may see errors, and must recover through its own retries once the node is back. The only outside help is that a worker
+that exits is restarted.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ def program(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-def test_libraries_go_on_while_nodes_are_killed(tmp_path: Path, program: str) -> None:
+def test_libraries_keep_working_while_nodes_are_killed(tmp_path: Path, program: str) -> None:
     with running_cluster(tmp_path / "cluster", shards=1) as cluster:
         leader, node = cluster.leader(0), cluster.followers(0)[0]
         with working(program, node.port, tmp_path) as libraries:
@@ -147,7 +147,7 @@ def balancer(cluster: TestCluster, directory: Path) -> Iterator[int]:
         process.wait()
 
 
-def test_libraries_go_on_at_another_node_behind_a_load_balancer(tmp_path: Path, program: str) -> None:
+def test_libraries_fail_over_to_another_node_behind_a_load_balancer(tmp_path: Path, program: str) -> None:
     with (
         running_cluster(tmp_path / "cluster", shards=1) as cluster,
         balancer(cluster, tmp_path) as port,
@@ -163,7 +163,7 @@ def test_libraries_go_on_at_another_node_behind_a_load_balancer(tmp_path: Path, 
 
 
 @pytest.mark.parametrize("program", [each for each in PROGRAMS if OF_CLUSTERS in PROGRAMS[each]], indirect=True)
-def test_clients_of_the_cluster_view_go_on_at_other_nodes(tmp_path: Path, program: str) -> None:
+def test_cluster_view_clients_fail_over_to_other_nodes(tmp_path: Path, program: str) -> None:
     with (
         running_cluster(tmp_path / "cluster") as cluster,
         working(program, cluster.nodes[0].cluster_port, tmp_path, cluster_view=True) as libraries,

@@ -1,8 +1,8 @@
-"""Bitcask against a dictionary, through power cuts: then the state is that of some commit, at least the last synced.
+"""Checks Bitcask against a dictionary model. After power loss the state must be a commit no older than the last sync.
 
-`CrashDisk` keeps, beside the real files, what would be on the disk: synced content, and the writes and names still on
-their way. A power cut keeps any part of those: writes in any combination and torn, truncations and names in order. A
-sync that fails drops the writes: they can be read as before, but no later sync takes them to the disk.
+`CrashDisk` tracks, alongside the real files, the synced content and the pending writes and directory changes. Power
+loss keeps an arbitrary part of what is pending: writes in any combination and possibly torn, truncations and directory
+changes in order. A failed sync drops the pending writes: they remain readable, but no later sync makes them durable.
 """
 
 from __future__ import annotations
@@ -354,7 +354,7 @@ def _cut_the_power(story: Story, rng: random.Random, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("part", range(4))
-def test_a_power_cut_at_any_call_leaves_a_state_that_was(tmp_path: Path, part: int) -> None:
+def test_power_loss_at_any_call_recovers_a_committed_state(tmp_path: Path, part: int) -> None:
     whole = _begin(tmp_path, "whole")
     whole.tell()
     calls = whole.disk.calls
@@ -368,7 +368,7 @@ def test_a_power_cut_at_any_call_leaves_a_state_that_was(tmp_path: Path, part: i
 
 
 @pytest.mark.parametrize("part", range(4))
-def test_what_a_failed_sync_has_dropped_is_on_the_disk_once_the_log_is_open_again(tmp_path: Path, part: int) -> None:
+def test_writes_dropped_by_a_failed_sync_are_durable_after_reopening(tmp_path: Path, part: int) -> None:
     whole = _begin(tmp_path, "whole")
     whole.tell()
     syncs = whole.disk.syncs

@@ -1,5 +1,8 @@
-"""Collections of every type beside plain Python: random changes in runs that are applied or dropped, with pages so
-small that trees grow high, with merges and restarts, and with little memory."""
+"""Checks collections of every type against a plain Python model.
+
+Random changes run in transactions that are applied or discarded, with merges, restarts, little memory, and pages small
+enough to make the trees deep.
+"""
 
 from __future__ import annotations
 
@@ -172,7 +175,7 @@ def walk(value: HashValue | SortedSetValue) -> list[tuple[bytes, Any]]:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_collections_hold_what_was_put_into_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+def test_collections_match_the_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     rng = random.Random(seed)
     monkeypatch.setattr(pages, "PAGE_ITEMS_MAX", rng.choice((4, 16, 512)))
     monkeypatch.setattr(pages, "PAGE_BYTES_MAX", rng.choice((300, 16 << 10)))
@@ -196,7 +199,7 @@ def test_collections_hold_what_was_put_into_them(tmp_path: Path, monkeypatch: py
     world.engine.close()
 
 
-def test_numbers_of_parts_are_never_given_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_part_numbers_are_never_reused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A part deep in the tree is cut while as many items come as go: then the root has nothing else to tell."""
     monkeypatch.setattr(pages, "PAGE_ITEMS_MAX", 4)
     monkeypatch.setattr(memory, "_ROOT_BYTES_MAX", 600)

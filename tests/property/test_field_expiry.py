@@ -1,5 +1,8 @@
-"""Hashes whose fields expire beside plain Python: random changes while time goes on, in runs that are applied or
-dropped, with pages so small that trees grow high, with merges and restarts."""
+"""Checks hash field expiry against a plain Python model.
+
+Random changes run while time advances, in transactions that are applied or discarded, with merges, restarts, and pages
+small enough to make the trees deep.
+"""
 
 from __future__ import annotations
 
@@ -127,7 +130,7 @@ class World:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_fields_are_there_until_they_expire(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+def test_fields_exist_until_they_expire(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     rng = random.Random(seed)
     monkeypatch.setattr(pages, "PAGE_ITEMS_MAX", rng.choice((4, 16, 512)))
     monkeypatch.setattr(pages, "_JOINED_ITEMS", 2)

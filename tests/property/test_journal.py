@@ -1,4 +1,4 @@
-"""The journal against a model: any order of changes, syncs, crashes and reopenings, for several shards."""
+"""Checks the journal against a model, for any sequence of changes, syncs, crashes and reopens on several shards."""
 
 from __future__ import annotations
 

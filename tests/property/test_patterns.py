@@ -1,4 +1,4 @@
-"""The functions for Lua's patterns that can be interrupted find what Lua's own ones find."""
+"""The interruptible Lua pattern functions return the same results as Lua's built-in ones."""
 
 from __future__ import annotations
 
@@ -70,6 +70,6 @@ def compare(request: pytest.FixtureRequest) -> Any:
     first=st.integers(-6, 14),
     replacement=st.sampled_from(["x", "%0%0", "%1", "<%1>", "%%", "%2"]),
 )
-def test_the_same_is_found(compare: Any, text: str, pattern: str, first: int, replacement: str) -> None:
+def test_matches_equal_those_of_lua(compare: Any, text: str, pattern: str, first: int, replacement: str) -> None:
     theirs, ours = compare(text.encode(), pattern.encode(), first, replacement.encode())
     assert ours == theirs

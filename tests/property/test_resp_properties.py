@@ -1,4 +1,6 @@
-"""The parser on random streams: cutting changes nothing, garbage harms nothing, and what is encoded reads back."""
+"""Properties of the RESP parser: chunk boundaries do not matter, garbage is harmless, and encoded replies
+round-trip.
+"""
 
 from itertools import pairwise
 from typing import Any
@@ -53,7 +55,7 @@ cut_places = st.lists(st.integers(min_value=0, max_value=1 << 30), max_size=6)
 
 @settings(max_examples=300, deadline=None)
 @given(commands_lists, cut_places)
-def test_valid_streams_come_out_as_they_were_sent(commands: list[list[bytes]], cuts: list[int]) -> None:
+def test_valid_streams_parse_to_the_commands_sent(commands: list[list[bytes]], cuts: list[int]) -> None:
     data = encode_commands(commands)
     parser = Parser(Limits())
     assert run(parser, chunks_of(data, cuts)) == (commands, None)
@@ -82,7 +84,7 @@ def test_inline_commands_and_arrays_may_alternate(
 
 @settings(max_examples=800, deadline=None)
 @given(garbage, cut_places)
-def test_garbage_gives_the_same_in_any_chunks_and_both_tiers(data: bytes, cuts: list[int]) -> None:
+def test_garbage_parses_the_same_for_any_chunking_and_in_both_tiers(data: bytes, cuts: list[int]) -> None:
     expected = run(StrictParser(Limits()), [data])
     assert run(Parser(Limits()), [data]) == expected
     assert run(Parser(Limits()), chunks_of(data, cuts)) == expected
@@ -147,6 +149,6 @@ def read(wire: bytes) -> Any:
 
 @settings(max_examples=200, deadline=None)
 @given(replies)
-def test_replies_read_back(reply: Any) -> None:
+def test_encoded_replies_round_trip(reply: Any) -> None:
     assert read(encode(reply, 3)) == reply
     assert read(encode(reply, 2)) == as_resp2(reply)

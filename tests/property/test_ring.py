@@ -1,4 +1,4 @@
-"""The ring is balanced, moves little, and depends on nothing but the number of shards."""
+"""The ring is balanced, moves few slots when it grows, and depends only on the number of shards."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_shares_differ_by_at_most_one_slot(shards: int) -> None:
 
 
 @pytest.mark.parametrize("shards", range(2, ring.SHARDS_MAX + 1))
-def test_a_new_shard_takes_its_share_and_nothing_else_moves(shards: int) -> None:
+def test_adding_a_shard_moves_only_the_slots_it_takes_over(shards: int) -> None:
     moved = [new for old, new in zip(owners(shards - 1), owners(shards), strict=True) if old != new]
     assert set(moved) == {shards - 1}
     assert len(moved) / SLOTS <= 1 / shards + 0.02
@@ -41,11 +41,11 @@ def test_adding_shards_one_by_one_keeps_every_token() -> None:
         assert ring.tokens(shards) == whole[:shards]
 
 
-def test_tokens_stay_few() -> None:
+def test_the_token_count_stays_small() -> None:
     assert [sum(map(len, ring.tokens(shards))) for shards in (1, 2, 3, 8, 64)] == [1, 2, 4, 29, 2026]
 
 
-def test_the_map_is_written_in_stone() -> None:
+def test_the_token_map_never_changes() -> None:
     """Data on disk was placed by these tokens: an algorithm that gives others would lose it."""
     assert ring.tokens(5) == RING_OF_5
     assert hashlib.sha256(repr(ring.tokens(64)).encode()).hexdigest()[:16] == "73746dceb8ccfc9b"
@@ -83,7 +83,7 @@ def test_a_shard_can_join_any_ring(sets: list[set[int]]) -> None:
 
 
 @pytest.mark.parametrize("shards", [-1, 0, ring.SHARDS_MAX + 1])
-def test_a_number_of_shards_out_of_range_is_refused(shards: int) -> None:
+def test_an_out_of_range_shard_count_is_rejected(shards: int) -> None:
     with pytest.raises(ValueError, match="shards"):
         ring.tokens(shards)
 

@@ -1,5 +1,8 @@
-"""SCAN's guarantee: a key that is there from the first to the last call is returned, whatever happens meanwhile: other
-keys come and go, files are merged, replicas with files of their own answer, COUNT changes from call to call."""
+"""SCAN returns every key that exists from the first call to the last.
+
+This holds while other keys are added and removed, files are merged, different replicas serve the calls, and COUNT
+changes between calls.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +80,9 @@ calls = st.lists(st.tuples(st.integers(1, 60), st.integers(0, REPLICAS - 1), ste
 
 @settings(max_examples=25)
 @given(count=st.integers(0, 120), script=calls, match=st.booleans())
-def test_a_key_that_stays_is_returned(count: int, script: list[tuple[int, int, list[Step]]], match: bool) -> None:
+def test_a_key_present_throughout_the_scan_is_returned(
+    count: int, script: list[tuple[int, int, list[Step]]], match: bool
+) -> None:
     staying = [b"stay:%d" % number for number in range(count)]
     with TemporaryDirectory() as directory:
         cluster = Cluster(Path(directory))

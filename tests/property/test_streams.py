@@ -1,4 +1,4 @@
-"""A stream beside plain Python: random changes with pages so small that trees grow high, merges and restarts."""
+"""Checks a stream against a plain Python model under random changes, merges and restarts, with deep page trees."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ class World:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_stream_holds_what_was_put_into_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+def test_a_stream_matches_the_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     rng = random.Random(seed)
     monkeypatch.setattr(pages, "PAGE_ITEMS_MAX", rng.choice((4, 16, 512)))
     monkeypatch.setattr(pages, "PAGE_BYTES_MAX", rng.choice((300, 16 << 10)))

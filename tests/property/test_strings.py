@@ -1,5 +1,7 @@
-"""Long strings that are changed in part hold what plain bytes would: within a run, between runs, after merges and
-restarts, and on a replica that only appends."""
+"""Checks partial updates of large strings against a plain bytes model.
+
+They must match within and between transactions, after merges and restarts, and on a replica that only appends records.
+"""
 
 from __future__ import annotations
 
@@ -126,7 +128,7 @@ class Strings:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_strings_are_what_plain_bytes_would_be(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+def test_strings_match_a_plain_bytes_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(batch, "DELTAS_MAX", 6)  # so that few changes come to all that there is
     monkeypatch.setattr(batch, "DELTA_COST", 50)
     strings = Strings(tmp_path, Random(seed))

@@ -1,14 +1,14 @@
-"""Writes the folder of a released version: python -m tests.released COMMIT
+"""Generates the fixture folder of a released version: python -m tests.released COMMIT
 
-Its data directories hold the same, with small files so that some are full, hinted and merged:
+All its data directories hold the same data. Files are kept small so that some are full, have hint files and are merged.
 
-| name | what |
+| name | contents |
 | --- | --- |
-| `stopped` | one node, stopped in order |
+| `stopped` | one node, shut down cleanly |
 | `killed` | one node, killed |
-| `powerless` | one node that lost its power: what its shards had not synced is in the journal alone |
-| `cluster` | three nodes, stopped in order |
-| `store` | what `respkv.storage` alone wrote |
+| `powerless` | one node after power loss: writes that its shards had not synced are only in the journal |
+| `cluster` | three nodes, shut down cleanly |
+| `store` | a store written by `respkv.storage` as a library |
 """
 
 from __future__ import annotations

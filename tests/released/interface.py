@@ -1,4 +1,4 @@
-"""What a version offers, found out from its program as users see it, and compared with what another one offered."""
+"""Discovers a version's user-visible interface by running it, and compares it with that of another version."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Data directories of released versions are opened in place, hold what they held, and take writes."""
+"""Data directories of released versions open in place, keep their data and accept writes."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def assert_holds(node: NodeProcess, wanted: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("name", ["stopped", "killed", "powerless"])
-def test_a_node_holds_what_it_held_and_what_is_written_then(version: Version, name: str, tmp_path: Path) -> None:
+def test_a_node_keeps_released_data_and_accepts_new_writes(version: Version, name: str, tmp_path: Path) -> None:
     data, wanted = version.unpack(name, tmp_path), version.json("contents")[name]
     check_data(data)
     with single(data) as node:
@@ -55,7 +55,7 @@ def test_a_node_holds_what_it_held_and_what_is_written_then(version: Version, na
         assert_holds(node, wanted)
 
 
-def test_a_cluster_holds_what_it_held_and_what_is_written_then(version: Version, tmp_path: Path) -> None:
+def test_a_cluster_keeps_released_data_and_accepts_new_writes(version: Version, tmp_path: Path) -> None:
     directory, wanted = version.unpack("cluster", tmp_path), version.json("contents")["cluster"]
     with cluster(directory) as nodes:
         for node in nodes.nodes:
@@ -87,7 +87,7 @@ def with_torn_logs(data: Path) -> None:
 
 
 @pytest.mark.parametrize("harm", [without_hints, with_torn_logs])
-def test_a_node_holds_what_it_held_though_its_files_are_not_whole(
+def test_a_node_recovers_released_data_from_incomplete_files(
     version: Version, harm: Callable[[Path], None], tmp_path: Path
 ) -> None:
     data = version.unpack("killed", tmp_path)
@@ -96,7 +96,7 @@ def test_a_node_holds_what_it_held_though_its_files_are_not_whole(
         assert_holds(node, version.json("contents")["killed"])
 
 
-def test_a_node_that_may_not_write_refuses_and_changes_nothing(version: Version, tmp_path: Path) -> None:
+def test_a_read_only_directory_is_refused_and_left_unchanged(version: Version, tmp_path: Path) -> None:
     data = version.unpack("stopped", tmp_path)
     files = {path: path.read_bytes() for path in data.rglob("*") if path.is_file()}
     for path in (data, *data.rglob("*")):

@@ -1,4 +1,4 @@
-"""Nothing that a released version offered is gone: commands, flags, options, variables, ports, fields, functions."""
+"""The released interface is still available: commands, flags, options, variables, ports, fields and functions."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.released.version import TODAY, VERSIONS, Version
 pytestmark = pytest.mark.parametrize("version", VERSIONS, ids=str)
 
 
-def test_all_that_was_offered_is_there(version: Version, tmp_path: Path) -> None:
+def test_the_released_interface_is_still_available(version: Version, tmp_path: Path) -> None:
     assert missing(version.json("interface"), interface(TODAY, tmp_path)) == []
 
 

@@ -1,4 +1,4 @@
-"""`respkv.storage` alone opens what released versions wrote: their stores, and the shards of their nodes."""
+"""`respkv.storage`, used as a library, opens the stores and node shards that released versions wrote."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def held(directory: Path) -> dict[str, list[str | int]]:
     return {text(key): [value_text(found.value), found.expire_ms] for key, found in records.items() if found}
 
 
-def test_a_store_holds_what_it_held_and_what_is_written_then(version: Version, tmp_path: Path) -> None:
+def test_a_store_keeps_released_data_and_accepts_new_writes(version: Version, tmp_path: Path) -> None:
     store, wanted = version.unpack("store", tmp_path), version.json("contents")["store"]
     assert check(store) == []
     assert held(store) == wanted

@@ -13,7 +13,7 @@ from tests.support.cluster import NodeProcess
 
 
 @pytest.mark.parametrize("version", [version for version in VERSIONS if not version.interoperates], ids=str)
-def test_nodes_replaced_one_by_one_lose_nothing_and_agree(version: Version, tmp_path: Path) -> None:
+def test_nodes_replaced_one_by_one_lose_nothing_and_converge(version: Version, tmp_path: Path) -> None:
     program = version.program(tmp_path / "program")
     program.python("-m", "respkv", "cluster", str(tmp_path / "data"), "--init-only")
     with cluster(tmp_path / "data", program, CLUSTER_FOLLOW_CLIENTS="no") as nodes:

@@ -1,10 +1,10 @@
-"""Released versions: one folder here for each, named after its commit. It has what the version wrote and offered.
+"""Fixtures of released versions. Each has a folder, named after its commit, with its data and its interface.
 
-| file | what |
+| file | contents |
 | --- | --- |
-| `NAME.tar.xz` | a data directory; `__main__` says which there are |
-| `contents.json` | what was in each of them, as the version itself told it |
-| `interface.json` | what it offered: `interface` |
+| `NAME.tar.xz` | a data directory; `__main__` lists them |
+| `contents.json` | the data in each directory, as read by that version |
+| `interface.json` | its interface, as discovered by `interface` |
 | `settings.toml` | all its options, as its own conf/respkv.toml shows them |
 
 The program itself is in git's history and runs with today's Python and packages.

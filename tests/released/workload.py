@@ -1,4 +1,4 @@
-"""What a released version was asked to write: each command that changes something, and what was there afterwards."""
+"""The workload run against a released version, which uses every write command, and a dump of the resulting data."""
 
 from __future__ import annotations
 

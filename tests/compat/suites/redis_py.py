@@ -1,12 +1,12 @@
-"""redis-py's own test suite against respkv.
+"""Runs redis-py's test suite against respkv.
 
     python -m tests.compat.suites.redis_py --checkout DIRECTORY --python FILE [--protocol 2] [--cluster [--nodes 3]]
 
-Nothing of redis-py is in this repository: DIRECTORY holds its source, and FILE is the Python of an environment with
-what its tests need (pytest, pytest-asyncio, pytest-timeout, numpy, pybreaker, aiohttp, xxhash, opentelemetry-sdk ...).
-Tests find what redis-py's own runs have, as some of them count on it: the standalone view of a node on port 6379, and,
-with `--cluster`, six nodes from port 16379 on, three of which lead a shard and three follow. With fewer `--nodes` than
-that none of them only follows.
+This repository contains no redis-py code. DIRECTORY holds its source, and FILE is the Python interpreter of an
+environment with its test dependencies (pytest, pytest-asyncio, pytest-timeout, numpy, pybreaker, aiohttp, xxhash,
+opentelemetry-sdk ...). Some tests depend on the topology of redis-py's own runs, so it is reproduced: a node's
+standalone view on port 6379 and, with `--cluster`, six nodes from port 16379 up, three leaders and three followers.
+With fewer `--nodes`, no node is only a follower.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
-"""A pytest plugin for redis-py's own test suite: writes what became of each test, and which commands it sent, as a line
-of JSON into the file that `SUITE_OUTCOMES` names. It runs in redis-py's environment and imports nothing of respkv.
+"""A pytest plugin for redis-py's test suite that records each test's outcome and the commands it sent.
+
+It writes one JSON line per test to the file named by `SUITE_OUTCOMES`. It runs in redis-py's environment and imports
+nothing from respkv.
 """
 
 from __future__ import annotations

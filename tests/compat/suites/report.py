@@ -1,7 +1,7 @@
-"""What the runs of other projects' test suites come to: one outcome per test, a table per file, and the reasons.
+"""Summarizes runs of third-party test suites: one outcome per test, a table by file, and the failure reasons.
 
-A test counts for or against respkv when it sends only commands that respkv has. Of the others it is told which commands
-they miss.
+A test counts as passed or failed only if respkv implements every command it sends. For the other tests, the report
+lists the missing commands.
 """
 
 from __future__ import annotations

@@ -1,13 +1,12 @@
-"""Redis's own Tcl test suite against respkv: `python -m tests.compat.suites.tcl --checkout DIRECTORY [FILE ...]`.
+"""Runs Redis's Tcl test suite against respkv: `python -m tests.compat.suites.tcl --checkout DIRECTORY [FILE ...]`.
 
-Nothing of Redis is in this repository: DIRECTORY holds its source (a checkout of tag 7.0.15), and its harness runs in
-external mode, as `external.tcl` says. Each file gets a respkv of its own, with `--nodes 3` the standalone view of a
-cluster of three nodes. Such a cluster has one shard, as it has by default, and the tests talk to a node that does not
-lead it. With `--own-servers` those tests run too that Redis does not run in external mode, each block on a fresh server
-with the settings it wants.
+This repository contains no Redis code. DIRECTORY holds a checkout of tag 7.0.15, whose harness runs in external mode as
+set up by `external.tcl`. Each file gets a fresh respkv. With `--nodes 3` that is the standalone view of a three-node
+cluster with the default single shard, and the tests connect to a follower. `--own-servers` also runs the tests that
+Redis skips in external mode, each block on a fresh server with the settings it requests.
 
-A test that hangs loses its connections and fails; if that does not help, the file goes on behind it with a new client.
-Needs tclsh and, for some files, redis-cli.
+A test that hangs is disconnected and fails. If that does not help, the file resumes after that test with a new client.
+Requires tclsh and, for some files, redis-cli.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""What inject.c does, for machines without a C compiler.
+"""A Python equivalent of inject.c for machines without a C compiler.
 
-Put in front of a node's PYTHONPATH, it replaces the calls by which Python reaches the disk and the wall clock. All
-that matter come from Python, so the faults are the same.
+When first on a node's PYTHONPATH, it replaces Python's disk and wall-clock functions. All relevant calls come from
+Python, so the faults are the same.
 """
 
 from __future__ import annotations
