@@ -131,7 +131,7 @@ FOUND_BY: dict[str, int] = {
     "forwards_of_any_term": 9,
     "expiry_by_one_clock": 9,
     "own_clock": 0,
-    "time_waits_for_clocks": 0,
+    "time_waits_for_clocks": 10,
     "one_clock_is_believed": 7,
     "index_behind_data": 1,
     "trimmed_too_far": 1,

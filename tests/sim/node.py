@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from math import inf
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from respkv.cluster.messages import PING, Ping, PingWithClaim, parse_ping
@@ -48,7 +47,6 @@ class SimReplica(Replica):
     def __init__(self, host: SimNode, *args: Any, **options: Any) -> None:
         self.host = host
         super().__init__(*args, **options)
-        self.machine.scripts.limit_s = inf  # it would be measured in real time
         self.group._SyncObj__otherNodes = SortedNodes(self.group._SyncObj__otherNodes)
         host.replicas[self.shard.id] = self
 
@@ -257,6 +255,7 @@ class SimNode:
             journal_segment_bytes=world.journal_segment_bytes,
             journal_keep_bytes=world.journal_keep_bytes,
             read_cache_bytes=world.scenario.cache_bytes,
+            slowlog_slower_than_us=-1,  # it measures real time, and its log events would change the trace
             cluster_timeout_ms=world.timeout_ms,
             cluster=Cluster(shards=len(world.topology.shards), replicas=len(world.topology.shards[0].replicas)),
         )

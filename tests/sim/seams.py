@@ -48,6 +48,7 @@ from respkv.shard.replica import replica as replica_module
 from respkv.shard.replica import store as store_module
 from respkv.shard.state import executor as executor_module
 from respkv.shard.state import machine as machine_module
+from respkv.shard.state.script_calls import Script
 from respkv.storage import record as record_module
 from respkv.storage.bitcask import bitcask as bitcask_module
 from respkv.storage.bitcask import reading as reading_module
@@ -247,6 +248,13 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
 
     fail_batch = Outcomes.fail
 
+    def call(self: Script, words: list[bytes]) -> Any:
+        """Suspends scripts at their calls instead of in Lua's hook, whose checks depend on the real clock."""
+        check_script(self)
+        return call_command(self, words)
+
+    check_script, call_command = Script.check, Script.call
+
     class SimOs:
         """Replaces the module `os` with one whose `urandom` depends on the seed."""
 
@@ -295,6 +303,8 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         (sending_module, "WINDOW_BYTES", world.scenario.window_bytes),
         (Reads, "_answer", answer),
         (Outcomes, "fail", fail),
+        (Script, "check", lambda self: None),
+        (Script, "call", call),
         (cleanup_module, "asyncio", _Asyncio(world)),
         (upkeep_module, "asyncio", _Asyncio(world)),
         (blocking_module, "asyncio", _Asyncio(world)),

@@ -9,6 +9,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import Any
 
+from respkv.cluster.messages import PING
 from respkv.fileio.checksum import crc32
 from respkv.raft import messages as raft
 from respkv.shard.protocol import messages as shard
@@ -58,6 +59,8 @@ def _words(detail: Any) -> str:
     if not isinstance(detail, list | tuple) or not detail or not isinstance(detail[0], int):
         return str(detail)
     kind, shard, *fields = detail
+    if kind == PING:
+        return "PING " + " ".join(map(_field, detail[1:]))
     return f"{_KINDS.get(kind, kind)} shard {shard} " + " ".join(map(_field, fields))
 
 

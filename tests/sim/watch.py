@@ -69,7 +69,8 @@ class Watch:
         self._applied: dict[int, dict[int, tuple[int, int, int]]] = defaultdict(dict)
         self.applied_max: dict[int, int] = defaultdict(int)
         self._led_since: dict[int, float] = {}
-        self._stamps: WeakKeyDictionary[Machine, tuple[float, int]] = WeakKeyDictionary()
+        self._stamps: WeakKeyDictionary[Machine, tuple[float, int, bool]] = WeakKeyDictionary()
+        self._applied_at: WeakKeyDictionary[Machine, float] = WeakKeyDictionary()
         self._matches: dict[tuple[int, str], tuple[int, list[int]]] = {}
 
     def added(self, shard_log: ShardLog, command: bytes, index: int, term: int) -> None:
@@ -82,6 +83,7 @@ class Watch:
     def applied(self, replica: SimReplica, index: int, term: int, command: bytes, before: int) -> None:
         """Checks an entry that a replica applies; `before` is its previous applied index."""
         shard = replica.shard.id
+        self._applied_at[replica.machine] = self._world.clock()
         applied = self._applied[shard]
         entry = (term, crc32(command), replica.group.term)
         if index not in applied:
@@ -175,8 +177,13 @@ class Watch:
     def stamped(self, machine: Machine, now_ms: int) -> None:
         """Checks the timestamp that a leader gives an entry."""
         clock_s = self._world.clock()
-        then_s, then_ms = self._stamps.get(machine, (clock_s, now_ms))
-        self._stamps[machine] = (clock_s, now_ms)
+        is_ahead = machine.time._is_ahead
+        then_s, then_ms, was_ahead = self._stamps.get(machine, (clock_s, now_ms, is_ahead))
+        self._stamps[machine] = (clock_s, now_ms, is_ahead)
+        if is_ahead and not was_ahead:
+            # The time of day has stepped back. The shard's time continues from when its last entry was applied, so it
+            # loses the time that this entry took to commit, once.
+            then_s = max(then_s, self._applied_at.get(machine, then_s))
         if now_ms - then_ms < (clock_s - then_s) * 1000 * SLOWEST - STEP_MS:
             raise Broken(f"the time of a shard advanced by {now_ms - then_ms} ms in {clock_s - then_s:.3f} s")
         right_ms = (self._world.now + UNIX_S) * 1000
