@@ -79,7 +79,7 @@ def test_a_put_is_acknowledged_after_the_sync_and_before_it_is_applied(tmp_path:
         async with serving(alone(tmp_path)) as (node,):
             await nothing_open(node)
             node.journal_sync.syncer._is_fast = True
-            sync_all, send = node.journal_sync.syncer._sync_all, node.server.send_posted
+            sync_all, send = node.journal_sync.syncer._sync_all, node.server.writer.send_posted
             applying = node.replicas[0].proposer.applying
             apply = applying.apply
 
@@ -91,7 +91,7 @@ def test_a_put_is_acknowledged_after_the_sync_and_before_it_is_applied(tmp_path:
                 return told
 
             node.journal_sync.syncer._sync_all = noted("synced", sync_all)  # type: ignore[method-assign]
-            node.server.send_posted = noted("sent", send)  # type: ignore[method-assign]
+            node.server.writer.send_posted = noted("sent", send)  # type: ignore[method-assign]
             applying.apply = noted("applied", apply)  # type: ignore[method-assign]
             part = Put()
             node.proposers[0].batcher.join(part)
@@ -115,13 +115,13 @@ def test_cache_invalidations_are_sent_no_later_than_the_write_is_acknowledged(tm
             (reader, caching), (others_reader, other) = [await asyncio.open_connection("127.0.0.1", port) for _ in "12"]
             caching.write(b"HELLO 3\r\nCLIENT TRACKING ON\r\nGET key\r\n")
             await reader.readuntil(b"+OK\r\n_\r\n")
-            send = node.server.send_posted
+            send = node.server.writer.send_posted
 
             def noted() -> None:
-                sent.extend(data for _, data in node.server.posted)
+                sent.extend(data for _, data in node.server.writer.posted)
                 send()
 
-            node.server.send_posted = noted  # type: ignore[method-assign]
+            node.server.writer.send_posted = noted  # type: ignore[method-assign]
             (caching if own else other).write(b"SET key value\r\n")
             await (reader if own else others_reader).readuntil(b"+OK\r\n")
             await until(lambda: b"invalidate" in b"".join(sent))
@@ -140,14 +140,14 @@ def test_replies_are_sent_before_a_suspended_execution_resumes(tmp_path: Path, i
         async with serving(alone(tmp_path)) as (node,):
             await nothing_open(node)
             replica = node.replicas[0]
-            pump, send, running = replica.pump, node.server.send_posted, replica.leading._running
+            pump, send, running = replica.pump, node.server.writer.send_posted, replica.leading._running
             replica.pump = lambda: story.append("the run goes on")  # type: ignore[method-assign]
-            node.server.send_posted = lambda: story.append("sent")  # type: ignore[method-assign]
+            node.server.writer.send_posted = lambda: story.append("sent")  # type: ignore[method-assign]
             if is_suspended:
                 replica.leading._running = [MagicMock()]
             node.scheduler.wake(replica)
             node.scheduler.run()
-            replica.pump, node.server.send_posted = pump, send  # type: ignore[method-assign]
+            replica.pump, node.server.writer.send_posted = pump, send  # type: ignore[method-assign]
             replica.leading._running = running
 
     asyncio.run(scenario())
