@@ -197,7 +197,7 @@ def no_permission_channel() -> RespError:
     return RespError("NOPERM this user has no permissions to access one of the channels used as arguments")
 
 
-def no_permission_any_more(reason: str) -> RespError:
+def permission_revoked(reason: str) -> RespError:
     """EXEC's reply for a command that the user was allowed to run when it was queued, but is not allowed to now."""
     return RespError(
         "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. "
@@ -366,7 +366,7 @@ def is_refusal(error: RespError) -> bool:
     return error.text.startswith(("BUSY ", "MISCONF ", "OOM "))
 
 
-def too_much_at_once(bytes_max: int) -> RespError:
+def batch_too_large(bytes_max: int) -> RespError:
     """The error for a batch that has outgrown one log entry. The command may succeed if it is retried alone."""
     return RespError(
         f"ERR commands that are applied together may write at most about {bytes_max >> 20} MiB; "

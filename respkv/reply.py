@@ -53,7 +53,7 @@ class RespError(Exception):
         return hash(self.text)
 
 
-class LongBulk:
+class LargeBulk:
     """A large bulk string, kept in chunks until it is written to the client."""
 
     __slots__ = ("parts", "value_bytes")
@@ -194,6 +194,6 @@ Reply = (
         | Decimal
         | Encoded
         | NullArray
-        | LongBulk
+        | LargeBulk
     )
 )

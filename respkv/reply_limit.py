@@ -17,7 +17,7 @@ from itertools import chain
 from typing import Any, Final, TypeVar
 
 from respkv import errors
-from respkv.reply import Encoded, LongBulk, OrderedSet, PairMap, Pairs, RespError, Simple, Verbatim
+from respkv.reply import Encoded, LargeBulk, OrderedSet, PairMap, Pairs, RespError, Simple, Verbatim
 
 REPLY_BYTES_MAX = 513 << 20
 """The maximum string size, 512 MiB, plus room for the key and field names around it."""
@@ -42,7 +42,7 @@ _ELEMENTS: Final[dict[type, Callable[[Any], Collection[Any]]]] = {
     PairMap: lambda reply: list(chain.from_iterable(reply.pairs)),
 }
 _STRING_BYTES: Final[dict[type, Callable[[Any], int]]] = {
-    LongBulk: lambda reply: reply.value_bytes,
+    LargeBulk: lambda reply: reply.value_bytes,
     Encoded: lambda reply: len(reply.data),
     Verbatim: lambda reply: len(reply.text),
     RespError: lambda reply: len(reply.text),

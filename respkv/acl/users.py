@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from respkv import errors
 from respkv.acl.selector import SYNTAX, UNKNOWN, RuleError, has_space
 from respkv.acl.user import DEFAULT, InvalidRule, UnmatchedParenthesis, User, merged
-from respkv.config.textfile import without_mark
+from respkv.config.textfile import to_utf8
 
 _NOTHING_CHANGED = "WARNING: ACL errors detected, no change to the previously active ACL rules was performed"
 
@@ -68,7 +68,7 @@ class Users(Mapping[bytes, User]):
         """Returns one line per user, as ACL LIST shows them."""
         return [b"user %b %b" % (name, user.describe()) for name, user in self.items()]
 
-    def except_for(self, user: User) -> Users:
+    def without_user(self, user: User) -> Users:
         """Returns the users without `user`, which is compared by identity."""
         return Users({name: each for name, each in self._users.items() if each is not user})
 
@@ -86,7 +86,7 @@ class Users(Mapping[bytes, User]):
         """
         users: dict[bytes, User] = {}
         problems: list[str] = []
-        text = without_mark(text)
+        text = to_utf8(text)
         for number, line in enumerate(text.split(b"\n" if b"\n" in text else b"\r"), 1):
             line = line.strip(b" \t\r\n")
             if line:

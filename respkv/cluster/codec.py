@@ -6,7 +6,7 @@
 | 2         | `RespError`  | the text                                             |
 | 3         | `Verbatim`   | the three-letter format, then the text               |
 | 4         | `NullArray`  | empty                                                |
-| 5         | `LongBulk`   | its length (u64); the content is sent as raw parts   |
+| 5         | `LargeBulk`   | its length (u64); the content is sent as raw parts   |
 | 6         | `Pairs`      | the encoded list of its elements                     |
 | 7         | `OrderedSet` | the encoded list of its items                        |
 | 8         | `BigNumber`  | the digits                                           |
@@ -26,7 +26,7 @@ from respkv.reply import (
     NULL_ARRAY,
     BigNumber,
     Decimal,
-    LongBulk,
+    LargeBulk,
     NullArray,
     OrderedSet,
     PairMap,
@@ -48,7 +48,7 @@ def _to_wire(value: Any) -> Any:
         return _Ext(3, value.format + value.text)
     if isinstance(value, NullArray):
         return _Ext(4, b"")
-    if isinstance(value, LongBulk):
+    if isinstance(value, LargeBulk):
         return _Ext(5, value.value_bytes.to_bytes(8, "little"))
     if isinstance(value, Pairs):
         return _Ext(6, encode(value.words))
@@ -81,7 +81,7 @@ def _from_wire(code: int, data: memoryview) -> Any:
     if code == 4:
         return NULL_ARRAY
     if code == 5:
-        return LongBulk(int.from_bytes(content, "little"), [])
+        return LargeBulk(int.from_bytes(content, "little"), [])
     if code == 8:
         return BigNumber(content)
     if code == 10:

@@ -5,7 +5,7 @@ therefore keeps time with `Clock` and uses wall clocks only to correct it:
 
 - Nodes send each other their wall clock times. A node follows its own wall clock while that is within `NEAR_S` of the
   median (the earlier one of two), and the median otherwise. One wrong clock out of three has no effect.
-- Small differences are corrected by slewing: the estimate runs faster or slower by the fraction `BEND`.
+- Small differences are corrected by slewing: the estimate runs faster or slower by the fraction `SLEW_RATE`.
 - A jump of more than `NEAR_S` is accepted only after it has persisted for `BELIEVED_AFTER_S`. The jump after a machine
   was paused is real, while one that is soon corrected was not. At startup, and when a node is heard for the first time,
   there is no reliable baseline, so a jump is accepted immediately.
@@ -25,7 +25,7 @@ from respkv.raft.clock import Clock
 log = structlog.get_logger()
 
 NEAR_S: Final = 1.0
-BEND: Final = 0.01
+SLEW_RATE: Final = 0.01
 BELIEVED_AFTER_S: Final = 30.0
 UPDATE_INTERVAL_S: Final = 0.02
 
@@ -60,7 +60,7 @@ class TimeOfDay:
         self._peer_offsets_s[peer] = unix_ms / 1000 - Clock.now()
 
     def _update(self, now: float) -> None:
-        slew_s, self._updated_at = (now - self._updated_at) * BEND, now
+        slew_s, self._updated_at = (now - self._updated_at) * SLEW_RATE, now
         error_s = self._target_offset(now) - self._offset_s
         lacks_baseline, self._lacks_baseline = self._lacks_baseline, False
         if abs(error_s) <= NEAR_S:

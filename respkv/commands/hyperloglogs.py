@@ -12,7 +12,7 @@ from respkv.keyspace import hyperloglog
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import STRING
 from respkv.keyspace.hyperloglog import BYTES_MAX, DENSE_BYTES, EMPTY, HEADER_BYTES, Corrupted, Dense, Sparse
-from respkv.keyspace.values import InDoubt
+from respkv.keyspace.values import ReadNeedsLog
 from respkv.reply import OK, Reply, Simple
 
 _PARTS_MAX: Final = 256  # writing more parts than this is slower than rewriting the value
@@ -93,10 +93,10 @@ def pfcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 def _count(db: Db, key: bytes, value: bytes) -> int:
     """Returns the estimate cached in `value`, or computes and caches a new one. Raises Corrupted."""
-    count = hyperloglog.kept_estimate(value)
+    count = hyperloglog.cached_estimate(value)
     if count is None:
         if db.batch is None:
-            raise InDoubt
+            raise ReadNeedsLog
         count = hyperloglog.estimate(hyperloglog.registers_of(value))
         db.write_part(key, 8, count.to_bytes(8, "little"))
     return count

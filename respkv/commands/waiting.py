@@ -50,7 +50,7 @@ def wait_of(args: Sequence[bytes]) -> Wait | None:
     return Wait(keys[:1] if spec.name in _MOVES else keys, seconds(args[1 if spec.name in _TIMEOUT_FIRST else -1]))
 
 
-def from_now_on(db: Db, args: list[bytes]) -> list[bytes]:
+def resolve_stream_ids(db: Db, args: list[bytes]) -> list[bytes]:
     """Replaces XREAD's `$` and `+` with the IDs that they denote now, so that a retry waits for the same entries."""
     if resolve(args).name != "xread":
         return args
@@ -70,7 +70,7 @@ def seconds(text: bytes) -> float:
     return max(timeout_s, 0.0)
 
 
-def without_group(has_stream: bool) -> RespError:
+def group_deleted_error(has_stream: bool) -> RespError:
     """Returns the error for a blocked XREADGROUP whose group, or whole stream, has been deleted."""
     if has_stream:
         return RespError("NOGROUP the consumer group this client was blocked on no longer exists")
@@ -87,7 +87,7 @@ def for_key(args: Sequence[bytes], key: bytes) -> list[bytes]:
     return [args[0], key, args[-1]]
 
 
-def gives_back(args: Sequence[bytes], reply: object) -> list[bytes] | None:
+def undo_pop_command(args: Sequence[bytes], reply: object) -> list[bytes] | None:
     """Returns the command that restores what was popped for a disconnected client, or None if nothing was popped."""
     name = resolve(args).name
     if name in _MOVES or name in _READS or isinstance(reply, RespError) or not isinstance(reply, list):

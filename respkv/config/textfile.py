@@ -12,7 +12,7 @@ _MARKS: Final = {
 }
 
 
-def without_mark(data: bytes) -> bytes:
+def to_utf8(data: bytes) -> bytes:
     """Converts UTF-16 to UTF-8 and removes a byte-order mark. Other data is returned unchanged.
 
     UTF-16 without a mark is recognized by a zero in the first two bytes, as in any text that starts with ASCII.

@@ -8,7 +8,7 @@ import unicodedata
 from pathlib import Path
 from typing import Any, Final
 
-from respkv.config.textfile import without_mark
+from respkv.config.textfile import to_utf8
 
 # The Unicode categories of typographic quotes, spaces and invisible characters.
 _CONFUSABLE_CATEGORIES: Final = {"Pi", "Pf", "Ps", "Zs", "Cf"}
@@ -16,7 +16,7 @@ _CONFUSABLE_CATEGORIES: Final = {"Pi", "Pf", "Ps", "Zs", "Cf"}
 
 def read_text(file: Path) -> str:
     """Reads a UTF-8 or UTF-16 file and normalizes its line endings to `\\n`. Raises OSError and ValueError."""
-    data = without_mark(file.read_bytes()).replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+    data = to_utf8(file.read_bytes()).replace(b"\r\n", b"\n").replace(b"\r", b"\n")
     try:
         return data.decode()
     except UnicodeDecodeError as error:

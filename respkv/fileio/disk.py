@@ -30,7 +30,7 @@ _ZEROS = bytes(1 << 20)
 _Call = TypeVar("_Call", bound=Callable[..., None])
 
 
-def is_no_room(error: BaseException) -> bool:
+def is_out_of_space(error: BaseException) -> bool:
     """Whether `error` means that the disk or the quota is full, which does not indicate a faulty disk."""
     return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
 

@@ -93,7 +93,7 @@ class Observer:
             if puts and not live:
                 self.event(NEW, b"new", key)
 
-    def putting(self, db: ObservedKeys, keys: Iterable[bytes]) -> None:
+    def before_encoded_puts(self, db: ObservedKeys, keys: Iterable[bytes]) -> None:
         """Called before pre-encoded SETs of `keys`, which bypass the command function, are executed."""
         if not self.wanted:
             self.writers.update(dict.fromkeys(keys, b""))

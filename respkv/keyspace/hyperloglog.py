@@ -361,6 +361,6 @@ def estimate(registers: bytes) -> int:
     return floor(_ALPHA * REGISTERS * REGISTERS / z + 0.5)
 
 
-def kept_estimate(value: bytes) -> int | None:
+def cached_estimate(value: bytes) -> int | None:
     """The estimate cached in the header; None if it is stale."""
     return None if value[_LAST] & _STALE else int.from_bytes(value[8:HEADER_BYTES], "little")

@@ -63,7 +63,7 @@ class StringOps(WriteTxn):
     def put_encoded(self, keys: list[bytes], sizes: list[int], records: bytes) -> None:
         """Executes plain SETs that `respkv.storage.encode_puts` has already encoded as records."""
         if self.observer is not None:
-            self.observer.putting(self, keys)
+            self.observer.before_encoded_puts(self, keys)
         changes = self._begin_write()
         changes.long_bytes += len(records)
         changes.batch.put_encoded([], keys, sizes, records)
@@ -76,7 +76,7 @@ class StringOps(WriteTxn):
     def put_long(self, key: bytes, value: list[memoryview]) -> None:
         """Executes a plain SET whose value is given in chunks."""
         if self.observer is not None:
-            self.observer.putting(self, [key])
+            self.observer.before_encoded_puts(self, [key])
         changes = self._begin_write(key)
         changes.long_bytes += sum(map(len, value))
         changes.batch.put_long(0, key, value)

@@ -2,7 +2,8 @@
 
 Code that may be slow calls `Suspender.check` for each chunk of its work. The commands of a log entry are executed in a
 greenlet: there, `check` suspends the execution until a later loop iteration. A read outside an entry cannot be
-suspended, because the state would change meanwhile. It is aborted with `TooLong` and has to be repeated in an entry.
+suspended, because the state would change meanwhile. It is aborted with `ReadTooSlow` and has to be repeated in an
+entry.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import Any, Final, TypeVar
 
 from greenlet import greenlet
 
-from respkv.keyspace.values import InDoubt
+from respkv.keyspace.values import ReadNeedsLog
 
 SLICE_S: Final = 0.005
 """An execution is suspended after this many seconds."""
@@ -30,7 +31,7 @@ Check = Callable[[], None]
 """The type of `Suspender.check`."""
 
 
-class TooLong(InDoubt):
+class ReadTooSlow(ReadNeedsLog):
     """A read outside a log entry has exceeded `READ_S`."""
 
 
@@ -48,7 +49,7 @@ class Suspender:
         self._run: greenlet | None = None  # the execution in progress
 
     def check(self) -> None:
-        """Suspends the execution if its time slice is over. In a read that is out of time, raises `TooLong`."""
+        """Suspends the execution if its time slice is over. In a read that is out of time, raises `ReadTooSlow`."""
         if self._deadline == _NEVER:
             return
         now = self.now()
@@ -59,7 +60,7 @@ class Suspender:
 
     def _suspend(self) -> None:
         if self._run is None:
-            raise TooLong
+            raise ReadTooSlow
         self._run.parent.switch()
 
     # --- reads
@@ -97,7 +98,7 @@ class Suspender:
             self._run = None
 
 
-def in_pieces(items: Iterable[T], check: Check) -> Iterator[list[T]]:
+def in_chunks(items: Iterable[T], check: Check) -> Iterator[list[T]]:
     """Yields `items` in chunks, and calls `check` after each chunk."""
     rest = iter(items)
     while chunk := list(islice(rest, _TOGETHER)):
@@ -105,15 +106,15 @@ def in_pieces(items: Iterable[T], check: Check) -> Iterator[list[T]]:
         check()
 
 
-def mapped_in_pieces(function: Callable[[T], U], items: Iterable[T], check: Check) -> list[U]:
+def map_in_chunks(function: Callable[[T], U], items: Iterable[T], check: Check) -> list[U]:
     """Like `list(map(function, items))`, but calls `check` after each chunk."""
     found: list[U] = []
-    for chunk in in_pieces(items, check):
+    for chunk in in_chunks(items, check):
         found += map(function, chunk)
     return found
 
 
-def sorted_in_pieces(
+def sorted_in_chunks(
     items: Sequence[Any], check: Check, key: Callable[[Any], Any] | None = None, *, descends: bool = False
 ) -> list[Any]:
     """Like `sorted`, which cannot be suspended. A large input is partitioned into ranges that are sorted one by one,
@@ -122,7 +123,7 @@ def sorted_in_pieces(
         return sorted(items, key=key, reverse=descends)
     bounds = sorted(_keys(items[:: _TOGETHER // 8], key))[::8]
     ranges: list[list[Any]] = [[] for _ in range(len(bounds) + 1)]
-    for chunk in in_pieces(items, check):
+    for chunk in in_chunks(items, check):
         for item, item_key in zip(chunk, _keys(chunk, key), strict=True):
             ranges[bisect_right(bounds, item_key)].append(item)
     if descends:

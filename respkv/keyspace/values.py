@@ -20,7 +20,7 @@ TYPE_NAMES: Final[dict[int, str]] = {
 }  # fmt: skip
 
 
-class InDoubt(Exception):
+class ReadNeedsLog(Exception):
     """The applied state cannot answer a read, so the read has to go through the log.
 
     There are three causes. A key or field has expired at a time that no entry has reached yet, and could reappear under

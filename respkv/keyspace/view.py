@@ -21,7 +21,7 @@ from respkv.keyspace.system import (
     unpack,
 )
 from respkv.keyspace.usage import Frequency, Recency, Usage
-from respkv.keyspace.values import PARTED, STRING, InDoubt
+from respkv.keyspace.values import PARTED, STRING, ReadNeedsLog
 from respkv.reply import RespError
 from respkv.reply_limit import Meter
 from respkv.storage.batch import Batch, Patch, is_expiry
@@ -135,9 +135,10 @@ class ReadView:
         return (self.engine.expiry(key) or 0) if self._batch is None else self._batch.expire_of(key)
 
     def require_certainty(self, key: bytes) -> None:
-        """Raises `InDoubt` if a read would find `key` expired, but no applied entry has reached its expiry time."""
+        """Raises `ReadNeedsLog` if a read would find `key` expired, but no applied entry has reached its expiry
+        time."""
         if self._batch is None and self.engine.clock_ms < (self.engine.expiry(key) or 0) <= self.now_ms:
-            raise InDoubt
+            raise ReadNeedsLog
 
     def idle_ms(self, key: bytes) -> int:
         """An estimate of how long a live key has been unused (`respkv.keyspace.idle`)."""

@@ -59,14 +59,15 @@ class WriteTxn(ReadView):
     def end(self) -> Changes:
         """Closes the write transaction and returns its changes. Reads see the applied state again.
 
-        Encoding large collections may suspend execution. If this method raises, the caller must call `forget_run`.
+        Encoding large collections may suspend execution. If this method raises, the caller must call
+        `discard_transaction`.
         """
         changes = self._begin_write()
         self.pages.finish(changes.batch)
         self._leave_transaction()
         return changes
 
-    def forget_run(self) -> None:
+    def discard_transaction(self) -> None:
         """Discards the in-memory changes of the open or the last write transaction. Call this if the transaction gets
         no entry, or if its entry will be applied from the log like another leader's. Never suspends."""
         self._leave_transaction()

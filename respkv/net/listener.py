@@ -3,7 +3,7 @@
 Since version 1.45, libuv accepts one connection per listener and iteration. Under load an iteration takes a millisecond
 or more, so the last of fifty simultaneous clients would wait fifty iterations for its first read, and a peer node would
 queue behind anyone who floods its port. This module registers several loop handles for each socket, so that an
-iteration accepts up to `ACCEPTS_PER_TURN` connections. A single connection still costs only a few microseconds.
+iteration accepts up to `ACCEPTS_PER_ITERATION` connections. A single connection still costs only a few microseconds.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from typing import TypeVar
 from respkv.config import ConfigError
 from respkv.system import platform
 
-ACCEPTS_PER_TURN = 16
+ACCEPTS_PER_ITERATION = 16
 HANDSHAKE_S = 10.0  # for TLS
 BIND_TIMEOUT_S = 3.0
 RETRY_S = 0.1
@@ -56,7 +56,7 @@ async def listen(
     found = await open_each(addresses, port, option, open_at)
     if not any(server.sockets for server in found):  # addresses of an unsupported family are skipped
         raise _no_address_error(addresses)
-    return [*found, *await _share(loop, factory, found, ACCEPTS_PER_TURN - 1, backlog, context)]
+    return [*found, *await _share(loop, factory, found, ACCEPTS_PER_ITERATION - 1, backlog, context)]
 
 
 async def open_each(
@@ -142,7 +142,7 @@ async def relisten(
 
     No connection is refused or closed.
     """
-    renewed = await _share(loop, factory, servers, ACCEPTS_PER_TURN, backlog, context)
+    renewed = await _share(loop, factory, servers, ACCEPTS_PER_ITERATION, backlog, context)
     for server in servers:
         server.close()
     return renewed

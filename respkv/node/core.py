@@ -37,8 +37,8 @@ from respkv.server.host import acks, endpoints
 from respkv.server.limits import eviction
 from respkv.server.limits.disk_space import Headroom
 from respkv.server.server import Server
-from respkv.shard.handle import Proposer
-from respkv.shard.pipeline.pace import Pace
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.protocol import messages as shard_messages
 from respkv.shard.replica import shard_count
 from respkv.shard.replica.repair import open_journal
@@ -118,11 +118,11 @@ class NodeCore:
         self.topology = topology
         self.journal = directory.journal
         self.journal.on_failure = environment.fatal
-        self.pace = Pace(Clock.now)
+        self.pace = BatchPacer(Clock.now)
         self.scheduler = Scheduler(environment.call_soon, self.pace, environment.fatal)
         self.time_of_day = TimeOfDay()
         self._environment = environment
-        self._shard_count = shard_count.Guess(config, topology, environment.disk)
+        self._shard_count = shard_count.ShardCountGuess(config, topology, environment.disk)
         self._is_restarting = False
         self._ticks = 0
         self.peers = environment.make_peers(self)
@@ -171,12 +171,12 @@ class NodeCore:
             unix_ms=self.time_of_day.now_ms,
         )
 
-    def _proposer(self, shard: Shard) -> Proposer:
+    def _proposer(self, shard: Shard) -> ShardHandle:
         replica = self.replicas.get(shard.id)
         if replica is not None:
             return replica.proposer
         wake, now = self.scheduler.schedule, self._environment.now
-        proposer = Proposer(shard, self.config.node, None, None, send=self.peers.send, wake=wake, now=now)
+        proposer = ShardHandle(shard, self.config.node, None, None, send=self.peers.send, wake=wake, now=now)
         self.scheduler.remote.append(proposer)
         return proposer
 
@@ -313,7 +313,7 @@ class NodeCore:
         self.vetting.review()
         self.journal.release()
         for replica in self.replicas.values():
-            replica.start_upkeep()
+            replica.start_maintenance()
             replica.send_snapshots()
             replica.place_leader(follow_clients=self.live.config.follow_clients)
 

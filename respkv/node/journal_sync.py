@@ -86,4 +86,4 @@ class JournalSync:
 
     def _notify(self, logs: list[ShardLog]) -> None:
         for shard_log in logs:
-            self._groups[shard_log.shard].durable_moved()
+            self._groups[shard_log.shard].durable_advanced()

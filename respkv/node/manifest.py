@@ -23,7 +23,7 @@ from respkv.cluster.topology import Topology
 from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk
 from respkv.raft import identity, journal, segment
-from respkv.raft.log import ShardLog, Standing
+from respkv.raft.log import ShardLog, VoterStatus
 from respkv.shard.replica import shard_count
 from respkv.shard.replica.repair import StartError
 from respkv.storage import formats, opening
@@ -191,7 +191,7 @@ def _logs(directory: Path) -> dict[int, ShardLog] | None:
     """The Raft logs in the directory; None if the journal is corrupt."""
     try:
         return journal.read_logs(directory / "journal")[0]
-    except segment.JournalDamaged:
+    except segment.JournalCorrupt:
         return None
 
 
@@ -208,9 +208,9 @@ def _infer(directory: Path, blank: Manifest) -> Manifest:
     logs, known = _logs(directory), identity.read(directory / "journal")
     if known is None and not logs and not any(directory.glob("shard-*/")):
         return blank
-    if logs and all(each.standing is Standing.NEW for each in logs.values()):
+    if logs and all(each.voter_status is VoterStatus.NEW for each in logs.values()):
         return blank
-    voting = [shard for shard, each in (logs or {}).items() if each.standing is Standing.VOTER]
+    voting = [shard for shard, each in (logs or {}).items() if each.voter_status is VoterStatus.VOTER]
     if known is None or not voting:
         return replace(blank, joined=True)
     # Unless the manifest was corrupted, peers that remember a run of this directory have seen a later state of it.

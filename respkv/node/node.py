@@ -34,7 +34,7 @@ from respkv.node.claims import State
 from respkv.node.core import MAINTENANCE_S, SLOW_TICK_EVERY, TICK_S, DataDirectory, Environment, NodeCore
 from respkv.node.listeners import ClientListeners
 from respkv.raft.journal import JournalInUse
-from respkv.raft.segment import JournalDamaged
+from respkv.raft.segment import JournalCorrupt
 from respkv.server.clients.connection import Connection
 from respkv.server.limits.fd_budget import SparingDisk
 from respkv.server.limits.maxclients import Places
@@ -333,7 +333,7 @@ class Node:
 
     def _give_up_leadership(self) -> None:
         for replica in self.core.replicas.values():
-            replica.step_aside()
+            replica.prepare_shutdown()
 
     def _is_transferring(self) -> bool:
         """Returns whether a leadership transfer away from this node is in progress."""
@@ -357,7 +357,7 @@ def _tune_garbage_collector() -> None:
     gc.set_threshold(50_000, 20, 100)
 
 
-_CANNOT_START = (StartError, JournalDamaged, JournalInUse, StorageError, UsersError, ConfigError)
+_CANNOT_START = (StartError, JournalCorrupt, JournalInUse, StorageError, UsersError, ConfigError)
 
 
 def run(config: Config, on_listening: Callable[[], None] = lambda: None) -> int:
@@ -377,7 +377,7 @@ def run(config: Config, on_listening: Callable[[], None] = lambda: None) -> int:
 async def _run_once(config: Config, on_listening: Callable[[], None]) -> bool:
     """Runs a node until it stops, and returns whether it must be started again."""
     node = Node(config)
-    signals.heed(node.on_signal)
+    signals.install_handlers(node.on_signal)
     await node.start()
     on_listening()
     await node.run_until_stopped()

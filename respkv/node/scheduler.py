@@ -13,8 +13,8 @@ from collections.abc import Callable
 from respkv.cluster.peers import Peers
 from respkv.raft.journal import Journal
 from respkv.server.server import Server
-from respkv.shard.handle import Proposer
-from respkv.shard.pipeline.pace import Pace
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.replica.replica import Replica
 
 
@@ -32,9 +32,12 @@ class Scheduler:
     """
 
     def __init__(
-        self, call_soon: Callable[[Callable[[], None]], object], pace: Pace, fatal: Callable[[BaseException], None]
+        self,
+        call_soon: Callable[[Callable[[], None]], object],
+        pace: BatchPacer,
+        fatal: Callable[[BaseException], None],
     ) -> None:
-        self.remote: list[Proposer] = []
+        self.remote: list[ShardHandle] = []
         self.is_closed = False
         self._call_soon = call_soon
         self._pace = pace
@@ -91,7 +94,7 @@ class Scheduler:
             peers.flush()
             woken = self._dirty
             for replica in woken:
-                replica.answer_durable()
+                replica.acknowledge_durable()
             server.send_answers()
             # Only a replica that was woken by the sync alone can be idle now.
             self._dirty = woken[:waiting] + [replica for replica in woken[waiting:] if not replica.goes_idle()]

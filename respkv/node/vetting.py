@@ -33,14 +33,14 @@ import structlog
 from msgspec.structs import replace
 
 from respkv.cluster.topology import Topology
-from respkv.fileio.disk import Disk, is_no_room
+from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.net.schema import BadMessage
 from respkv.node import claims, manifest
 from respkv.node.claims import Applied, Claim, State
 from respkv.node.manifest import Manifest, Run, WrongDirectory
 from respkv.raft.group import Group
 from respkv.raft.identity import Identity
-from respkv.raft.log import Standing
+from respkv.raft.log import VoterStatus
 from respkv.raft.messages import INTRODUCE
 from respkv.raft.validation import check
 
@@ -166,11 +166,11 @@ class Vetting:
         """
         message = check(fields)
         assert message.kind == INTRODUCE
-        shard, incarnation, standing = message.shard, message.incarnation, message.status
+        shard, incarnation, voter_status = message.shard, message.incarnation, message.status
         peer = self._peers[name]
         if (
             peer.claim is not None
-            or standing != Standing.VOTER
+            or voter_status != VoterStatus.VOTER
             or self._identity.met(shard, name) in (None, incarnation)
         ):
             return True
@@ -287,7 +287,7 @@ class Vetting:
         try:
             manifest.write(self._directory, changed, self._disk)
         except OSError as error:
-            if not is_no_room(error) or not self.manifest.joined:
+            if not is_out_of_space(error) or not self.manifest.joined:
                 raise
             if not self._is_disk_full:
                 log.warning("manifest_not_written", reason=error.strerror)

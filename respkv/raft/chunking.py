@@ -52,7 +52,7 @@ def cut(parts: Iterable[bytes | memoryview]) -> Iterator[memoryview]:
             yield view[start : start + PIECE_BYTES]
 
 
-class LongAppend:
+class ChunkedAppend:
     """Appends a large command to the leader's log, a few chunks at a time."""
 
     def __init__(self, body: Body, head: bytes) -> None:
@@ -96,7 +96,7 @@ class LongAppend:
         log.add(_LAST_HEAD.pack(LAST, self._count) + self._head, log[-1][1] + 1, term)
 
 
-def pieces_before(log: ShardLog, entries: list[Entry], position: int, new_from: int) -> list[memoryview] | None:
+def chunks_before(log: ShardLog, entries: list[Entry], position: int, new_from: int) -> list[memoryview] | None:
     """Returns the chunks of the large command that ends at `entries[position]`, or None if they do not precede it.
 
     `entries` are consecutive. Those from position `new_from` on are about to be appended, and earlier chunks are read

@@ -31,7 +31,7 @@ from respkv.raft.messages import (
     Vote,
     Voted,
 )
-from respkv.raft.pysyncobj_adapter import Core
+from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
 
 
 class Elections:
@@ -45,7 +45,9 @@ class Elections:
         transferred_term: the latest term whose leader is known to have transferred its leadership; -1 if none.
     """
 
-    def __init__(self, shard: int, core: Core, others: list[str], send: Callable[[str, Message], None]) -> None:
+    def __init__(
+        self, shard: int, core: PySyncObjAdapter, others: list[str], send: Callable[[str, Message], None]
+    ) -> None:
         self.heard = Clock.now() if others else NEVER
         self.prevotes: tuple[int, set[str]] | None = None
         self.stands = True
@@ -61,7 +63,7 @@ class Elections:
         self._transferred_by = ""
 
     @property
-    def giver(self) -> str | None:
+    def transferred_by(self) -> str | None:
         """The node that transferred leadership to this replica for the current term, if any."""
         return self._transferred_by if self._forced_term == self._core.term else None
 
@@ -69,7 +71,7 @@ class Elections:
         self.heard = Clock.now()
         self.prevotes = None  # pre-votes granted earlier must not depose this leader
 
-    def ask_patience(self, seconds: int) -> None:
+    def extend_election_timeout(self, seconds: int) -> None:
         """On a leader, asks the followers to extend their election timeout by `seconds`."""
         for name in self._core.nodes:
             self._send(name, ExtendTimeout(EXTEND_TIMEOUT, self._shard, self._core.term, seconds))
@@ -139,7 +141,7 @@ class Elections:
             self.transferred_term = core.term
             self._campaign()
 
-    def stand_aside(self) -> None:
+    def decline_leadership(self) -> None:
         """Stops campaigning before a shutdown, and tells the others not to transfer leadership to it."""
         self.stands = False
         for name in self._core.nodes:
@@ -182,7 +184,7 @@ class Elections:
         else:
             self._held.append((name, message))
 
-    def durable_moved(self) -> None:
+    def durable_advanced(self) -> None:
         """Sends the held messages of the current term if the term and vote are now durable."""
         if self._held and self._core.log.state_durable:
             held, self._held = self._held, []
@@ -194,7 +196,7 @@ class Elections:
 class Transfer:
     """A leadership transfer: the target catches up while nothing new is proposed, and is then told to campaign."""
 
-    def __init__(self, shard: int, core: Core, send: Callable[[str, Message], None]) -> None:
+    def __init__(self, shard: int, core: PySyncObjAdapter, send: Callable[[str, Message], None]) -> None:
         self.target: str | None = None
         self._shard = shard
         self._core = core

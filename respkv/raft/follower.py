@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from respkv.raft.log import Entry
 from respkv.raft.messages import ACK, Ack, Append, Message
-from respkv.raft.pysyncobj_adapter import Core
+from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
 
 
 class LogDivergence(Exception):
@@ -26,7 +26,7 @@ class Follower:
         verified: the index up to which the log is known to match the current leader's.
     """
 
-    def __init__(self, shard: int, core: Core, send: Callable[[str, Message], None]) -> None:
+    def __init__(self, shard: int, core: PySyncObjAdapter, send: Callable[[str, Message], None]) -> None:
         self.verified = 0
         self._shard = shard
         self._core = core
@@ -127,7 +127,7 @@ class Follower:
             # This is a heartbeat while the disk is slow: show that the replica is alive, and report its durable index.
             self._send(name, Ack(ACK, self._shard, term, min(log.durable, self.verified) + 1, True, False, sent))
 
-    def durable_moved(self) -> None:
+    def durable_advanced(self) -> None:
         """Sends the held acknowledgements after more of the log, or the term, became durable."""
         log, current = self._core.log, self._core.term
         for name, (next_index, term, sent) in list(self._held.items()):

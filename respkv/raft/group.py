@@ -29,12 +29,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from respkv.raft.chunking import LAST, PIECE, PIECE_BYTES, Body, LongAppend, collect
+from respkv.raft.chunking import LAST, PIECE, PIECE_BYTES, Body, ChunkedAppend, collect
 from respkv.raft.clock import DEFAULT_TIMING, DRIFT, NEVER, Clock, Timing
 from respkv.raft.elections import Elections, Transfer
 from respkv.raft.follower import Follower, LogDivergence
 from respkv.raft.lease import Lease
-from respkv.raft.log import ShardLog, Standing
+from respkv.raft.log import ShardLog, VoterStatus
 from respkv.raft.messages import (
     ACK,
     APPEND,
@@ -50,7 +50,7 @@ from respkv.raft.messages import (
     GroupMessage,
     Message,
 )
-from respkv.raft.pysyncobj_adapter import Core
+from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
 from respkv.raft.replication import MESSAGE_BYTES, WINDOW_BYTES, Replicator
 
 __all__ = ["DRIFT", "MESSAGE_BYTES", "WINDOW_BYTES", "Clock", "Group", "LogDivergence", "Timing"]
@@ -60,7 +60,7 @@ APPLY_BYTES = 8 << 20  # the limit per `pump`, so that catching up does not bloc
 ApplyLong = Callable[[int, int, bytes, list[memoryview]], bool]
 
 
-class Group(Core):
+class Group(PySyncObjAdapter):
     """This node's member of one shard's Raft group.
 
     Args:
@@ -106,7 +106,7 @@ class Group(Core):
         self.confirmed = NEVER
         self._apply = apply
         self._apply_long = apply_long
-        self._appending: LongAppend | None = None
+        self._appending: ChunkedAppend | None = None
         self._wake = wake
         self._role_changed = role_changed
         self._ticked_at = Clock.now()
@@ -153,14 +153,14 @@ class Group(Core):
         `apply` is later called with this entry, or with another term's entry at the same index, or not at all.
         """
         if len(command) > PIECE_BYTES:
-            return self.propose_long(Body([len(command)], [command]), b"")
+            return self.propose_large(Body([len(command)], [command]), b"")
         if self._appending is not None:
             self._finish_appending()
         index = self.log[-1][1] + 1
         self.log.add(command, index, self.term)
         return index
 
-    def propose_long(self, body: Body, head: bytes) -> int:
+    def propose_large(self, body: Body, head: bytes) -> int:
         """Starts appending a large command and returns the index that its last entry will have.
 
         Nothing else should be proposed while `appending` is true: that appends all remaining chunks at once and blocks
@@ -168,7 +168,7 @@ class Group(Core):
         """
         if self._appending is not None:
             self._finish_appending()
-        self._appending = LongAppend(body, head)
+        self._appending = ChunkedAppend(body, head)
         self._wake()
         return self._appending.last_index_after(self.log[-1][1])
 
@@ -226,7 +226,7 @@ class Group(Core):
             self.resign()
         self.log.lose()
         if self.votes:
-            self.log.stand(Standing.LEARNER)
+            self.log.set_voter_status(VoterStatus.LEARNER)
         self.jump_to(1)
         self.follower.start_over()
         self.elections.prevotes = None
@@ -293,7 +293,7 @@ class Group(Core):
                 self._give_up_lease()
                 self._transfer.send_timeout_now()
 
-    def _append_chunks(self, long: LongAppend) -> None:
+    def _append_chunks(self, long: ChunkedAppend) -> None:
         over, more = long.advance(self.log, self.term, self.commit)
         if over:
             self._appending = None
@@ -330,10 +330,10 @@ class Group(Core):
         assert self._apply_long is not None
         return self._apply_long(index, term, head, body)
 
-    def durable_moved(self) -> None:
+    def durable_advanced(self) -> None:
         """Sends the messages that were waiting for log entries, or the term and vote, to become durable."""
-        self.elections.durable_moved()
-        self.follower.durable_moved()
+        self.elections.durable_advanced()
+        self.follower.durable_advanced()
         if self.leader and self._has_work():
             self._wake()
 
@@ -381,7 +381,7 @@ class Group(Core):
         Raises:
             LogDivergence: the sender contradicts an applied entry; the node must stop.
         """
-        if name in self.nodes and self.log.standing <= Standing.LEARNER:
+        if name in self.nodes and self.log.voter_status <= VoterStatus.LEARNER:
             _RECEIVERS[message.kind](self, name, message)
             if message.kind != ACK or not self.leader:  # `_on_ack` wakes a leader only if it has work
                 self._wake()

@@ -73,6 +73,6 @@ class Identity:
             checkedfile.write(self._file, self._content, self._disk, mode=0o644)
 
 
-def was_here(directory: Path) -> bool:
+def journal_existed(directory: Path) -> bool:
     """Returns whether a journal was ever used in `directory`, even if its segments are gone."""
     return (directory / NAME).exists()

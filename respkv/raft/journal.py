@@ -29,9 +29,9 @@ from typing import Final
 
 import structlog
 
-from respkv.fileio.disk import DIRECTORY_MODE, Disk, is_no_room
+from respkv.fileio.disk import DIRECTORY_MODE, Disk, is_out_of_space
 from respkv.fileio.finding import Finding
-from respkv.raft.log import ShardLog, Standing
+from respkv.raft.log import ShardLog, VoterStatus
 from respkv.raft.segment import (
     ENTRY,
     FRAME,
@@ -39,7 +39,7 @@ from respkv.raft.segment import (
     SALT_BYTES,
     Frame,
     Head,
-    JournalDamaged,
+    JournalCorrupt,
     Stamp,
     encode_frame,
     head_of,
@@ -50,7 +50,7 @@ from respkv.raft.segment import (
 
 log = structlog.get_logger()
 
-SCANT_BYTES = 256 << 10
+SMALL_SEGMENT_BYTES = 256 << 10
 """The space for frames in a segment whose full size does not fit on the disk. Client writes are refused in that state,
 so there are few frames."""
 
@@ -94,7 +94,7 @@ class JournalInUse(Exception):
     """Another process has locked the journal's directory."""
 
 
-class ForeignJournal(JournalDamaged):
+class ForeignJournal(JournalCorrupt):
     """The journal is intact but belongs to another node or another topology."""
 
 
@@ -138,12 +138,12 @@ class Journal:
         *,
         segment_bytes: int = 64 << 20,
         disk: Disk | None = None,
-        standing_if_new: Standing = Standing.VOTER,
+        status_if_new: VoterStatus = VoterStatus.VOTER,
         locked: Callable[[], None] = lambda: None,
     ) -> Journal:
         """Reads and compacts the journal in `directory`, creating it if necessary, and returns it ready for appending.
 
-        Logs that it does not contain start empty, with the voter status `standing_if_new`. `locked` is called once the
+        Logs that it does not contain start empty, with the voter status `status_if_new`. `locked` is called once the
         directory is locked, before anything is allocated.
 
         Raises:
@@ -157,7 +157,7 @@ class Journal:
         journal._take_lock()
         try:
             locked()
-            journal._recover(standing_if_new)
+            journal._recover(status_if_new)
         except BaseException:
             journal.close()
             raise
@@ -308,7 +308,7 @@ class Journal:
             self._lock = -1
             raise JournalInUse(f"{self.directory}: in use by another process") from None
 
-    def _recover(self, standing_if_new: Standing) -> None:
+    def _recover(self, status_if_new: VoterStatus) -> None:
         for leftover in (*self.directory.glob("*.tmp"), *self.directory.glob("*.spare")):
             self._disk.unlink(leftover)
         frames, torn = scan(self.directory)
@@ -324,12 +324,12 @@ class Journal:
                 try:
                     self.logs[shard].replay(kind, index, term, payload)
                 except ValueError as error:
-                    raise JournalDamaged(frame.file, frame.offset, f"shard {shard}: {error}") from None
+                    raise JournalCorrupt(frame.file, frame.offset, f"shard {shard}: {error}") from None
         for shard, shard_log in self.logs.items():
             if shard not in known:
-                shard_log.standing = standing_if_new
+                shard_log.voter_status = status_if_new
             if shard_log.has_gap:
-                raise JournalDamaged(
+                raise JournalCorrupt(
                     self.directory, 0, f"shard {shard}: entries up to {shard_log.base_index} are missing"
                 )
         self._compact(frames, torn=torn is not None)
@@ -354,7 +354,7 @@ class Journal:
         except OSError as error:
             self._disk.close(fd)
             self._disk.unlink(temporary)
-            if not frames or not is_no_room(error):
+            if not frames or not is_out_of_space(error):
                 raise
             log.warning("journal_not_compacted", needed_bytes=len(opening), reason=error.strerror)
             self._continue_in_place(frames, torn=torn)
@@ -403,14 +403,14 @@ class Journal:
 
     def _allocate(self, fd: int, needed: int) -> int:
         """Preallocates a segment and returns its size, which is below `segment_bytes` if the disk is nearly full."""
-        size, small = self._segment_bytes, needed + SCANT_BYTES
+        size, small = self._segment_bytes, needed + SMALL_SEGMENT_BYTES
         with contextlib.suppress(OSError):  # the file system does not report its free space
             size = min(size, max(small, self._disk.free_bytes(self.directory) // FREE_SPACE_DIVISOR))
         size = max(size, needed)
         try:
             self._disk.allocate(fd, size)
         except OSError as error:
-            if not is_no_room(error) or small >= size:
+            if not is_out_of_space(error) or small >= size:
                 raise
             log.warning("journal_segment_scant", bytes=small, wanted_bytes=size, reason=error.strerror)
             self._disk.truncate(fd, 0)  # the failed allocation may have reserved some space
@@ -479,7 +479,7 @@ def read_logs(directory: Path) -> tuple[dict[int, ShardLog], tuple[Path, int] | 
             try:
                 logs.setdefault(shard, ShardLog(shard, [], lambda _: None)).replay(kind, index, term, payload)
             except ValueError as error:
-                raise JournalDamaged(frame.file, frame.offset, f"shard {shard}: {error}") from None
+                raise JournalCorrupt(frame.file, frame.offset, f"shard {shard}: {error}") from None
     return logs, torn
 
 
@@ -493,7 +493,7 @@ def check(directory: Path) -> tuple[list[Finding], dict[int, int]]:
         return [Finding(directory, 0, "damage", "the journal's segments are missing")], {}
     try:
         logs, torn = read_logs(directory)
-    except JournalDamaged as damage:
+    except JournalCorrupt as damage:
         return [Finding(damage.file, damage.offset, "damage", damage.detail)], {}
     findings = [
         Finding(directory, 0, "damage", f"shard {shard_log.shard}: entries up to {shard_log.base_index} are missing")

@@ -14,7 +14,7 @@ from enum import IntEnum
 
 from pysyncobj.journal import Journal as PySyncObjJournal
 
-from respkv.raft.segment import BASE, ENTRY, LOST, RECORD, STANDING, STATE, TRUNCATE
+from respkv.raft.segment import BASE, ENTRY, LOST, RECORD, STATE, TRUNCATE, VOTER_STATUS
 
 Entry = tuple[bytes, int, int]
 
@@ -23,7 +23,7 @@ _UNKNOWN = -1
 _pack = RECORD.pack
 
 
-class Standing(IntEnum):
+class VoterStatus(IntEnum):
     """A replica's voter status; see `respkv.raft.rejoin`. The numbers are stored in the journal."""
 
     VOTER = 0
@@ -40,7 +40,7 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         self.shard = shard
         self.term = 0
         self.voted_for: str | None = None
-        self.standing = Standing.VOTER
+        self.voter_status = VoterStatus.VOTER
         self.bytes = 0
         self.durable = 1
         self.state_durable = True
@@ -144,19 +144,19 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         self._bases.clear()
         self._note(_pack(LOST, self.shard, 0, 0, 0))
 
-    def stand(self, standing: Standing) -> None:
+    def set_voter_status(self, voter_status: VoterStatus) -> None:
         """Changes the voter status. As with a vote, no message that reflects it is sent before it is durable."""
-        self.standing = standing
-        self._note(_pack(STANDING, self.shard, standing, 0, 0))
+        self.voter_status = voter_status
+        self._note(_pack(VOTER_STATUS, self.shard, voter_status, 0, 0))
         self.state_durable = False
         self._state_sequence = -1
 
     def checkpoint(self) -> list[bytes]:
         """Returns records of the current base, term, vote and voter status."""
         vote = (self.voted_for or "").encode()
-        standing = [_pack(STANDING, self.shard, self.standing, 0, 0)] if self.standing else []
+        voter_status = [_pack(VOTER_STATUS, self.shard, self.voter_status, 0, 0)] if self.voter_status else []
         return [
-            *standing,
+            *voter_status,
             _pack(BASE, self.shard, self[0][1], self[0][2], 0),
             _pack(STATE, self.shard, 0, self.term, len(vote)),
             vote,
@@ -232,8 +232,8 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         elif kind == LOST:
             self[:] = [(NO_OP, 1, 0)]
             self.bytes = 0
-        elif kind == STANDING:
-            self.standing = Standing(index)
+        elif kind == VOTER_STATUS:
+            self.voter_status = VoterStatus(index)
         else:
             raise ValueError(f"unknown record kind {kind}")
         self.durable = self[-1][1]

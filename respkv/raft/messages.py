@@ -12,7 +12,7 @@ from typing import Annotated, Final, Literal, NamedTuple
 import msgspec
 
 from respkv.net.schema import Count, Seconds
-from respkv.raft.log import Standing
+from respkv.raft.log import VoterStatus
 
 APPEND: Final = 0
 ACK: Final = 1
@@ -175,7 +175,7 @@ class Introduce(NamedTuple):
     shard: Count
     request: Count
     incarnation: Annotated[str, msgspec.Meta(min_length=1, max_length=100)]
-    status: Annotated[int, msgspec.Meta(ge=int(min(Standing)), le=int(max(Standing)))]
+    status: Annotated[int, msgspec.Meta(ge=int(min(VoterStatus)), le=int(max(VoterStatus)))]
 
 
 class Introduced(NamedTuple):

@@ -1,9 +1,9 @@
 """The adapter for PySyncObj 0.3.17, and the only module that uses the library's private names.
 
-The library keeps terms, votes, roles, the log and the followers' indexes. `Core` gives it respkv's clock and log,
-passes it the messages that `respkv.raft` has checked (`take`), and receives every message that it wants to send
-(`outgoing`). The library's replication and apply loop are replaced by `replication` and `group`. Its log compaction,
-dump file, threads and sockets are disabled.
+The library keeps terms, votes, roles, the log and the followers' indexes. `PySyncObjAdapter` gives it respkv's clock
+and log, passes it the messages that `respkv.raft` has checked (`take`), and receives every message that it wants to
+send (`outgoing`). The library's replication and apply loop are replaced by `replication` and `group`. Its log
+compaction, dump file, threads and sockets are disabled.
 
 Importing this module fails with any other release of the library, or if a private name that it uses is missing.
 """
@@ -21,7 +21,7 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from respkv.raft.clock import NEVER, Clock, Timing
-from respkv.raft.log import ShardLog, Standing
+from respkv.raft.log import ShardLog, VoterStatus
 
 RELEASE = "0.3.17"
 MODULE_NAMES = ("VERSION", "createJournal", "monotonicTime", "_RAFT_STATE")
@@ -108,9 +108,9 @@ class _DurableMatch(dict[Node, int]):
 
 
 class _Outbox(Transport):  # type: ignore[misc]
-    """The library's transport, which passes every outgoing message to `Core.outgoing`."""
+    """The library's transport, which passes every outgoing message to `PySyncObjAdapter.outgoing`."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: PySyncObjAdapter) -> None:
         super().__init__(None, None, None)
         self._core = core
 
@@ -119,7 +119,7 @@ class _Outbox(Transport):  # type: ignore[misc]
         return True
 
 
-class Core(SyncObj):  # type: ignore[misc]
+class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
     """The PySyncObj instance of one shard, with its private state exposed under public names.
 
     Args:
@@ -221,7 +221,7 @@ class Core(SyncObj):  # type: ignore[misc]
     @property
     def votes(self) -> bool:
         """Whether this replica may vote and campaign (see `respkv.raft.rejoin`)."""
-        return self.log.standing is Standing.VOTER
+        return self.log.voter_status is VoterStatus.VOTER
 
     @property
     def commit(self) -> int:

@@ -49,7 +49,7 @@ import structlog
 
 from respkv.raft.group import Clock, Group
 from respkv.raft.identity import Identity
-from respkv.raft.log import Standing
+from respkv.raft.log import VoterStatus
 from respkv.raft.messages import INTRODUCE, INTRODUCED, Introduce, Introduced, Message
 
 log = structlog.get_logger()
@@ -59,7 +59,7 @@ WARN_EVERY_S = 10.0
 _STATUS_FIELD = "standing"  # the name of the voter status in log events
 
 
-class Membership:
+class VoterRecovery:
     """Manages one replica's voter status: queries the others until it is a voter, and answers their queries."""
 
     def __init__(
@@ -90,8 +90,8 @@ class Membership:
         self._target: tuple[int, int] | None = None
 
     @property
-    def standing(self) -> Standing:
-        return self._group.log.standing
+    def voter_status(self) -> VoterStatus:
+        return self._group.log.voter_status
 
     def lost(self) -> None:
         """Restarts the procedure after the replica lost its data and `Group.start_over` was called."""
@@ -117,7 +117,7 @@ class Membership:
         if now - self._warned_at >= WARN_EVERY_S:
             self._warned_at = now
             silent = [peer for peer in self._others if peer not in self._terms]
-            fields = {_STATUS_FIELD: self.standing.name.lower(), "silent": silent}
+            fields = {_STATUS_FIELD: self.voter_status.name.lower(), "silent": silent}
             log.warning("replica_waiting", shard=self._group.shard, **fields)
 
     def introduce(self, peer: str) -> None:
@@ -126,7 +126,9 @@ class Membership:
             self._question += 1
             self._send(
                 peer,
-                Introduce(INTRODUCE, self._group.shard, self._question, self._identity.incarnation, int(self.standing)),
+                Introduce(
+                    INTRODUCE, self._group.shard, self._question, self._identity.incarnation, int(self.voter_status)
+                ),
             )
 
     # -- messages
@@ -140,11 +142,13 @@ class Membership:
             self._on_introduced(peer, message)
 
     def _on_introduce(self, peer: str, message: Introduce) -> None:
-        group, incarnation, standing = self._group, message.incarnation, message.status
-        knows_other = self._identity.met(group.shard, peer) not in {None, incarnation} and standing == Standing.NEW
+        group, incarnation, voter_status = self._group, message.incarnation, message.status
+        knows_other = (
+            self._identity.met(group.shard, peer) not in {None, incarnation} and voter_status == VoterStatus.NEW
+        )
         if not knows_other:
             self._identity.meet(group.shard, peer, incarnation)
-        if standing == Standing.VOTER:
+        if voter_status == VoterStatus.VOTER:
             group.learners.discard(peer)
         else:
             group.learners.add(peer)
@@ -153,25 +157,25 @@ class Membership:
 
     def _on_introduced(self, peer: str, message: Introduced) -> None:
         self._terms[peer] = message.term
-        standing = self.standing
-        if standing is Standing.NEW:
+        voter_status = self.voter_status
+        if voter_status is VoterStatus.NEW:
             self._on_known(peer, message.knows_other)
-        elif standing is Standing.LEARNER and message.last_index >= 0:
+        elif voter_status is VoterStatus.LEARNER and message.last_index >= 0:
             self._target = (message.term, message.last_index)
             self._check_target()
-        if self.standing is Standing.STRANGER and len(self._terms) == len(self._others):
+        if self.voter_status is VoterStatus.STRANGER and len(self._terms) == len(self._others):
             self._become_learner()
 
     def _on_known(self, peer: str, knows_other: bool) -> None:
         group = self._group
         if knows_other:
             log.error("replica_damaged", shard=group.shard, reason=f"{peer} knows an earlier journal of this node")
-            group.log.stand(Standing.STRANGER)
+            group.log.set_voter_status(VoterStatus.STRANGER)
             group.adopt_term(group.term)
             return
         self._known_by.add(peer)
         if len(self._known_by) > len(self._others) // 2:
-            group.log.stand(Standing.VOTER)
+            group.log.set_voter_status(VoterStatus.VOTER)
             log.info("replica_founded", shard=group.shard)
             self._must_announce = True
 
@@ -179,16 +183,16 @@ class Membership:
         group = self._group
         term = max(group.term, *self._terms.values())
         group.adopt_term(term)
-        group.log.stand(Standing.LEARNER)
+        group.log.set_voter_status(VoterStatus.LEARNER)
         log.info("replica_repairing", shard=group.shard, **{_STATUS_FIELD: "learner"}, term=term)
 
     def _check_target(self) -> None:
         group, target = self._group, self._target
-        if self.standing is not Standing.LEARNER or target is None or group.leader_id is None:
+        if self.voter_status is not VoterStatus.LEARNER or target is None or group.leader_id is None:
             return
         term, index = target
         if group.term == term and min(group.verified, group.log.durable) >= index:
-            group.log.stand(Standing.VOTER)
+            group.log.set_voter_status(VoterStatus.VOTER)
             log.info("replica_repaired", shard=group.shard, index=group.log.last_index, term=term)
             self._repaired()
             self._must_announce = True

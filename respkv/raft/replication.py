@@ -23,7 +23,7 @@ from pysyncobj.node import Node
 from respkv.raft.clock import NEVER, Clock
 from respkv.raft.log import Entry, ShardLog
 from respkv.raft.messages import APPEND, Append, Message
-from respkv.raft.pysyncobj_adapter import Core
+from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
 
 WINDOW_BYTES = 8 << 20
 MESSAGE_BYTES = 1 << 20
@@ -82,7 +82,9 @@ class _Window:
 class Replicator:
     """Sends a leader's log to its followers and processes their acknowledgements."""
 
-    def __init__(self, shard: int, core: Core, others: list[str], send: Callable[[str, Message], None]) -> None:
+    def __init__(
+        self, shard: int, core: PySyncObjAdapter, others: list[str], send: Callable[[str, Message], None]
+    ) -> None:
         self.snapshot_wanted: set[str] = set()
         self._shard = shard
         self._core = core

@@ -31,7 +31,7 @@ offset of one segment, and a client cannot store a value that a scan would mista
 
 Segments are preallocated (the first one is filled with zeros) and recycled. The last frame may thus be followed by
 zeros or by frames of an earlier use, which fail validation and end the scan. Later frames decide what the first invalid
-frame means. If one of them has a `synced` at or beyond the missing frame, synced data is corrupt (`JournalDamaged`).
+frame means. If one of them has a `synced` at or beyond the missing frame, synced data is corrupt (`JournalCorrupt`).
 Otherwise the frame was torn before it was acknowledged, and the journal ends there.
 """
 
@@ -61,7 +61,7 @@ STATE = 2  # current term; the payload names the node voted for (empty: none)
 BASE = 3  # entries up to (index, term) are stored by the state machine
 TRUNCATE = 4  # entries from index on are removed
 LOST = 5  # all entries are removed and the log is empty again
-STANDING = 6  # index is the replica's `Standing`; not written for a replica that has always been a voter
+VOTER_STATUS = 6  # index is the replica's `VoterStatus`; not written for a replica that has always been a voter
 
 SUFFIX = ".journal"
 
@@ -73,7 +73,7 @@ Stamp = tuple[bytes, int]
 """The mark and the CRC seed of one segment's frames."""
 
 
-class JournalDamaged(Exception):
+class JournalCorrupt(Exception):
     """Synced journal data is corrupt at the given file and offset. The node must not start with it."""
 
     def __init__(self, file: Path, offset: int, detail: str) -> None:
@@ -102,7 +102,7 @@ class Frame:
             kind, shard, index, term, payload_bytes = RECORD.unpack_from(body, at) if start <= len(body) else (0,) * 5
             at = start + payload_bytes
             if at > len(body):
-                raise JournalDamaged(self.file, self.offset, "the records of a frame do not fill it")
+                raise JournalCorrupt(self.file, self.offset, "the records of a frame do not fill it")
             yield kind, shard, index, term, body[start:at]
 
 
@@ -167,7 +167,7 @@ def scan(directory: Path) -> tuple[list[Frame], tuple[Path, int] | None]:
         got, end = _frames_of(path, stamp_of(salt, number), missing)
         frames += got
         if not frames:
-            raise JournalDamaged(path, end, "the oldest segment's first frame is corrupt")
+            raise JournalCorrupt(path, end, "the oldest segment's first frame is corrupt")
         missing = frames[-1].sequence + 1
         if position + 1 == len(segments) or not _continues(*segments[position + 1], salt, missing):
             return frames, _classify_tail(segments[position:], salt, end, missing)
@@ -182,7 +182,7 @@ def _current(segments: list[tuple[int, Path]]) -> tuple[list[tuple[int, Path]], 
         if head is not None and head.fresh:
             return segments[position:], head.salt
     if segments and head is None:
-        raise JournalDamaged(segments[0][1], 0, f"the oldest segment lacks a valid header {MAGIC.decode()}")
+        raise JournalCorrupt(segments[0][1], 0, f"the oldest segment lacks a valid header {MAGIC.decode()}")
     return segments, head.salt if head else b""
 
 
@@ -229,7 +229,7 @@ def _classify_tail(segments: list[tuple[int, Path]], salt: bytes, end: int, miss
                 frame = _read_frame(later, data, stamp, at)
                 if frame is not None and frame.synced >= missing:
                     detail = f"frame {missing} is corrupt, and frame {frame.sequence} shows that it was synced"
-                    raise JournalDamaged(path, end, detail)
+                    raise JournalCorrupt(path, end, detail)
                 remnant = remnant or frame is not None or (later, at) == (path, end)
                 at += 1
         at = 0
@@ -255,6 +255,6 @@ def _read_frame(path: Path, data: Contents, stamp: Stamp, at: int) -> Frame | No
 def _opened(path: Path) -> Iterator[Contents]:
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        yield Contents(path, fd, os.fstat(fd).st_size, JournalDamaged)
+        yield Contents(path, fd, os.fstat(fd).st_size, JournalCorrupt)
     finally:
         os.close(fd)

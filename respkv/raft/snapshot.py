@@ -23,7 +23,7 @@ from typing import Any, Protocol
 
 import structlog
 
-from respkv.fileio.disk import DIRECTORY_MODE, Disk, is_no_room
+from respkv.fileio.disk import DIRECTORY_MODE, Disk, is_out_of_space
 from respkv.net.schema import BadMessage
 from respkv.raft.messages import (
     SNAPSHOT_ACK,
@@ -280,7 +280,7 @@ class SnapshotReceiver:
 
         Sync errors never come here: it is unknown what a failed sync lost, so they always propagate.
         """
-        if not is_no_room(error) and error.errno not in _NO_DESCRIPTORS:
+        if not is_out_of_space(error) and error.errno not in _NO_DESCRIPTORS:
             raise error
         self._refuse(incoming, str(error))
 

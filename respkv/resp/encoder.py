@@ -36,7 +36,7 @@ from respkv.reply import (
     BigNumber,
     Decimal,
     Encoded,
-    LongBulk,
+    LargeBulk,
     NullArray,
     OrderedSet,
     PairMap,
@@ -136,11 +136,11 @@ def _clear(reply: Any, check: Callable[[], None]) -> None:
         check()
 
 
-def parts_of(replies: Iterable[bytes | LongBulk]) -> list[bytes]:
+def parts_of(replies: Iterable[bytes | LargeBulk]) -> list[bytes]:
     """Flattens encoded replies and large bulk strings into chunks for the transport, without joining them."""
     parts: list[bytes] = []
     for reply in replies:
-        if isinstance(reply, LongBulk):
+        if isinstance(reply, LargeBulk):
             _write_large_bulk(parts, reply, 2)
         else:
             parts.append(reply)
@@ -176,7 +176,7 @@ def _write_bulk(parts: list[bytes], value: bytes, protocol: int) -> None:
     parts += (BULK_HEADERS[length] if length < 4096 else b"$%d\r\n" % length, value, CRLF)
 
 
-def _write_large_bulk(parts: list[bytes], value: LongBulk, protocol: int) -> None:
+def _write_large_bulk(parts: list[bytes], value: LargeBulk, protocol: int) -> None:
     parts += (b"$%d\r\n" % value.value_bytes, *value.parts, CRLF)
 
 
@@ -330,5 +330,5 @@ _WRITERS: Final[dict[type, Callable[[list[bytes], Any, int], None]]] = {
     BigNumber: _write_big_number,
     Decimal: _write_decimal,
     Encoded: _write_encoded,
-    LongBulk: _write_large_bulk,
+    LargeBulk: _write_large_bulk,
 }

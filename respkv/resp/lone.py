@@ -22,7 +22,7 @@ _WORDS_OF_NINE: Final = 20
 _STARS: Final = frozenset(b"*%d\r" % count for count in range(4, 10))
 
 
-def lone_command(data: bytes) -> list[bytes] | None:
+def single_command(data: bytes) -> list[bytes] | None:
     """Returns the arguments if `data` is exactly one short command, otherwise None."""
     words = data.split(_CRLF, _WORDS_OF_THREE)
     count = len(words)

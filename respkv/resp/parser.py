@@ -30,7 +30,7 @@ import hiredis
 
 from respkv.resp.encoder import encode_commands
 from respkv.resp.limits import Limits, ProtocolError
-from respkv.resp.lone import lone_command
+from respkv.resp.lone import single_command
 from respkv.resp.strict import StrictParser
 
 __all__ = ["Limits", "Parser", "ProtocolError"]
@@ -97,7 +97,7 @@ class Parser:
         if not self.at_boundary or not data or data[0] != _STAR or len(data) > self._limits.safe_chunk_bytes:
             return self._feed_strict(data)
         last_star = data.rfind(_STAR)
-        if last_star == 0 and (single := lone_command(data)) is not None:
+        if last_star == 0 and (single := single_command(data)) is not None:
             return [single]
         # Tests for + ( = > ~ | %. A loop would cost more than all seven tests, and `b"+" in data` is far slower than
         # testing for the byte value.

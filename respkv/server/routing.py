@@ -7,12 +7,12 @@ from collections.abc import Callable, Container, Sequence
 from respkv import errors
 from respkv.cluster.slots import slot_of
 from respkv.cluster.topology import Shard, Topology
-from respkv.commands.core.fanout import Part, Spread
+from respkv.commands.core.fanout import FanOut, Part
 from respkv.commands.core.table import Spec
 from respkv.keyspace.system import check_keys
 from respkv.reply import RespError
 from respkv.server.session.session import Session
-from respkv.shard.handle import Proposer
+from respkv.shard.handle import ShardHandle
 
 
 class SlotRouter:
@@ -33,7 +33,7 @@ class SlotRouter:
         self,
         topology: Topology,
         node: str,
-        proposers: Sequence[Proposer],
+        proposers: Sequence[ShardHandle],
         links: Container[str],
         moved: Callable[[int, str, Session], RespError],
     ) -> None:
@@ -52,11 +52,11 @@ class SlotRouter:
         """Returns the ID of the shard that owns `key`."""
         return self.shard_of_slot[slot_of(key)]
 
-    def proposer_of(self, key: bytes) -> Proposer:
+    def proposer_of(self, key: bytes) -> ShardHandle:
         """Returns the handle of the shard that owns `key`."""
         return self.proposer_of_slot[slot_of(key)]
 
-    def common_shard(self, session: Session, keys: Sequence[bytes], *, any_slot: bool) -> Proposer | None:
+    def common_shard(self, session: Session, keys: Sequence[bytes], *, any_slot: bool) -> ShardHandle | None:
         """Returns the shard that owns all of `keys`, or None if they are on several shards.
 
         Raises CROSSSLOT for keys in several slots, unless the client uses the standalone view and either `any_slot` is
@@ -69,7 +69,7 @@ class SlotRouter:
         proposers = {self.proposer_of_slot[slot] for slot in slots}
         return proposers.pop() if len(proposers) == 1 else None
 
-    def owning_shard(self, session: Session, keys: Sequence[bytes], *, any_slot: bool = True) -> Proposer:
+    def owning_shard(self, session: Session, keys: Sequence[bytes], *, any_slot: bool = True) -> ShardHandle:
         """Validates `keys` and returns the one shard that owns them all. Raises CROSSSLOT and MOVED.
 
         If `any_slot` is false, the keys must share a slot unless there is only one shard. The cluster view always
@@ -83,7 +83,7 @@ class SlotRouter:
             self.check_owner(session, slot_of(keys[0]))
         return proposer
 
-    def keyless_targets(self, session: Session, spec: Spec) -> list[Proposer]:
+    def keyless_targets(self, session: Session, spec: Spec) -> list[ShardHandle]:
         """Returns the shards that a command without keys, such as DBSIZE, applies to.
 
         These are all shards in the standalone view, and the shards that this node is the `owner` of in the cluster
@@ -95,7 +95,7 @@ class SlotRouter:
         owned = [self.proposers[shard.id] for shard in shards if self.owner(shard) == self.node]
         return owned or (self.proposers if spec.group == "scripting" else [])
 
-    def split(self, spread: Spread, args: list[bytes], targets: Sequence[Proposer]) -> list[Part]:
+    def split(self, spread: FanOut, args: list[bytes], targets: Sequence[ShardHandle]) -> list[Part]:
         """Splits a fan-out command into one part for each of the `targets` that it involves."""
         return spread.split(args, slot_of, self.topology.slots, [proposer.shard for proposer in targets])
 

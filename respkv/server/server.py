@@ -53,7 +53,7 @@ from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.server.metrics.traffic import Traffic
 from respkv.server.routing import SlotRouter
-from respkv.shard.handle import Proposer
+from respkv.shard.handle import ShardHandle
 from respkv.shard.replica.replica import Replica
 from respkv.storage.engine import Snapshot
 
@@ -78,7 +78,7 @@ class Server:
         config: Live,
         topology: Topology,
         node: str,
-        proposers: Sequence[Proposer],
+        proposers: Sequence[ShardHandle],
         replicas: Sequence[Replica],
         journal: Journal,
         peers: Peers,
@@ -213,7 +213,7 @@ class Server:
         self.evictor.reset_stats()
         self.client_limits.evicted = 0
         for proposer in self.proposers:
-            proposer.expired = proposer.expiry_cut = 0
+            proposer.expired = proposer.expiry_limit_hits = 0
         for replica in self.replicas:
             replica.machine.lookups.hits = replica.machine.lookups.misses = 0
 

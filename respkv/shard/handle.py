@@ -5,14 +5,14 @@ The handle creates these components and connects them. None of them calls the ha
 | component       | responsibility                                                    |
 | --------------- | ----------------------------------------------------------------- |
 | `Batcher`       | collects this node's writes into a batch                          |
-| `Outcomes`      | tracks each batch until it is applied or fails                    |
-| `Leadership`    | knows which node leads, and whether this one holds the lease      |
-| `Leading`       | on the leader: executes batches and proposes their records        |
+| `InFlightBatches`      | tracks each batch until it is applied or fails                    |
+| `LeaderHint`    | knows which node leads, and whether this one holds the lease      |
+| `LeaderRole`       | on the leader: executes batches and proposes their records        |
 | `ForwardClient` | on other nodes: sends batches and reads to the leader             |
 | `ForwardServer` | on the leader: accepts what other nodes forward                   |
-| `Applying`      | applies committed entries                                         |
+| `Applier`      | applies committed entries                                         |
 | `Reads`         | holds the reads that cannot be answered immediately               |
-| `Blocked`       | holds this node's clients that wait in BLPOP and similar commands |
+| `BlockedClients`       | holds this node's clients that wait in BLPOP and similar commands |
 | `LocalState`    | selects the state machine that serves reads                       |
 
 The batches of one node enter the log in the order in which they were created.
@@ -29,16 +29,16 @@ from respkv.cluster.topology import Shard
 from respkv.raft.group import Clock, Group
 from respkv.reply import RespError
 from respkv.shard.pipeline.admission import Refusal, Resource, strictest
-from respkv.shard.pipeline.applier import Applying
+from respkv.shard.pipeline.applier import Applier
 from respkv.shard.pipeline.batcher import Batcher, Caller
-from respkv.shard.pipeline.blocked import Blocked
+from respkv.shard.pipeline.blocked import BlockedClients
 from respkv.shard.pipeline.forward_client import ForwardClient
 from respkv.shard.pipeline.forward_server import ForwardServer, Responder
 from respkv.shard.pipeline.hooks import ServerHooks
-from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX, Outcomes
-from respkv.shard.pipeline.leader import Leading
-from respkv.shard.pipeline.leader_hint import Leadership
-from respkv.shard.pipeline.pace import Pace
+from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX, InFlightBatches
+from respkv.shard.pipeline.leader import LeaderRole
+from respkv.shard.pipeline.leader_hint import LeaderHint
+from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.pipeline.reads import Reads
 from respkv.shard.protocol.large_values import Offload, run_here
 from respkv.shard.protocol.messages import (
@@ -84,7 +84,7 @@ class _Expiry(Caller):
         self._on_end(self._removed)
 
 
-class Proposer:
+class ShardHandle:
     """Routes a node's reads and writes for one shard, and delivers their replies.
 
     `group` and `machine` are None on a node without a replica of the shard. `wake` schedules a call of `pump`.
@@ -103,7 +103,7 @@ class Proposer:
         now: Callable[[], float],
         offload: Offload = run_here,
         fatal: Callable[[BaseException], None] = _raise,
-        pace: Pace | None = None,
+        pace: BatchPacer | None = None,
     ) -> None:
         self.shard = shard.id
         self.group = group
@@ -117,25 +117,25 @@ class Proposer:
 
         self.state = state = LocalState(machine)
         self.batcher = batcher = Batcher(now, self._on_first_write, owner=self)
-        self.leadership = leadership = Leadership(shard, group)
-        self.outcomes = outcomes = Outcomes(shard, leadership, send=send, wake=wake)
-        self.blocked = Blocked(shard.id, node, batcher, state, send=send)
-        self.applying = Applying(node, state, outcomes, self.blocked, wake=wake, offload=offload, fatal=fatal)
+        self.leadership = leadership = LeaderHint(shard, group)
+        self.outcomes = outcomes = InFlightBatches(shard, leadership, send=send, wake=wake)
+        self.blocked = BlockedClients(shard.id, node, batcher, state, send=send)
+        self.applying = Applier(node, state, outcomes, self.blocked, wake=wake, offload=offload, fatal=fatal)
         self.reads = reads = Reads(batcher, outcomes, leadership, state, hooks, send=send, wake=wake)
         self.forwarding = ForwardClient(shard.id, batcher, outcomes, reads, leadership, send=send)
         self.requests = ForwardServer(
             batcher, outcomes, reads, state, Responder(leadership, hooks, send), self.refusals
         )
-        self.leading: Leading | None = None
+        self.leading: LeaderRole | None = None
         if group is not None:
-            self.leading = Leading(
+            self.leading = LeaderRole(
                 group,
                 batcher,
                 outcomes,
                 reads,
                 state,
                 hooks=hooks,
-                pace=pace or Pace(),
+                pace=pace or BatchPacer(),
                 is_replicated=leadership.is_replicated,
                 wake=wake,
                 set_busy=partial(self.refuse, "shard"),
@@ -153,7 +153,7 @@ class Proposer:
         self._node = node
         self._preferred = shard.replicas[0]
         self.expired = 0
-        self.expiry_cut = 0  # how often more keys had expired than one operation removes
+        self.expiry_limit_hits = 0  # how often more keys had expired than one operation removes
         self._expired_max = EXPIRED_MIN
         self.expiring = False
         self.expires_actively = True
@@ -229,7 +229,7 @@ class Proposer:
             return
         keys = self.machine.due(self._expired_max)
         is_cut = len(keys) == self._expired_max
-        self.expiry_cut += is_cut
+        self.expiry_limit_hits += is_cut
         self._expired_max = min(2 * self._expired_max, EXPIRED_MAX) if is_cut else EXPIRED_MIN
         if keys:
             self.expiring = True

@@ -20,7 +20,7 @@ _SHUTDOWN_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 WITHOUT_EFFECT: Final = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM)
 
 
-def heed(end: Callable[[bool], None]) -> None:
+def install_handlers(end: Callable[[bool], None]) -> None:
     """Installs handlers that call `end(immediate)` when a signal requests a shutdown.
 
     `end` may run between any two statements of the main thread.

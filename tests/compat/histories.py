@@ -16,7 +16,7 @@ import pytest
 from respkv.keyspace.collections import memory, pages
 from respkv.keyspace.digest import digest
 from respkv.keyspace.system import LAYOUT
-from respkv.keyspace.values import InDoubt
+from respkv.keyspace.values import ReadNeedsLog
 from respkv.shard.protocol.entry import columns_of, decode_entry, encode_entry, written
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.protocol.transaction import exec_args
@@ -211,7 +211,7 @@ class ReplicasTarget:
         if len(commands) == 1 and leader.can_read(commands[0]) and rng.random() < 0.8:
             try:
                 return [plain(leader.read(commands[0]))]
-            except InDoubt:
+            except ReadNeedsLog:
                 pass
         is_transaction = len(commands) > 1 and rng.random() < 0.3
         ops = [exec_args([], commands)] if is_transaction else commands
@@ -226,7 +226,7 @@ class ReplicasTarget:
             if rng.random() > 0.15:
                 break
             if rng.random() < 0.5:
-                leader.db.forget_run()
+                leader.db.discard_transaction()
         self._apply(result)
         return list(map(plain, result.replies[0] if is_transaction else result.replies))
 
@@ -234,7 +234,7 @@ class ReplicasTarget:
         """What a reader is told now; None if it has to wait."""
         try:
             return [comparable(args, plain(self.machines[0].read(args)))]
-        except InDoubt:
+        except ReadNeedsLog:
             return None
 
     def _apply(self, result: Result) -> None:

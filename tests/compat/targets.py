@@ -24,7 +24,7 @@ from respkv.keyspace.collections.streams import GROUP
 from respkv.keyspace.db import Db
 from respkv.keyspace.rdb import load
 from respkv.keyspace.system import LAYOUT
-from respkv.keyspace.values import SET, STREAM, InDoubt
+from respkv.keyspace.values import SET, STREAM, ReadNeedsLog
 from respkv.reply import Decimal, NullArray, OrderedSet, PairMap, Pairs, RespError, Simple
 from respkv.storage.bitcask.bitcask import Bitcask
 from tests.support.one_shard import writing
@@ -125,7 +125,7 @@ class LocalTarget:
             spec = resolve(args)
             assert spec.fn is not None
             if not spec.is_write and not self.in_one_batch:
-                with suppress(InDoubt):  # then as a write
+                with suppress(ReadNeedsLog):  # then as a write
                     return plain(spec.fn(self.database, args, Context(self.engine.applied)))
             with nullcontext() if self.in_one_batch else writing(self.db):
                 return plain(spec.fn(self.database, args, Context(self.engine.applied)))

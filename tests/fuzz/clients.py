@@ -17,7 +17,7 @@ from respkv.config import Config, ConfigError, load
 from respkv.keyspace import rdb
 from respkv.keyspace.rdb.strings import encode_string
 from respkv.keyspace.system import LAYOUT
-from respkv.keyspace.values import STRING, InDoubt
+from respkv.keyspace.values import STRING, ReadNeedsLog
 from respkv.reply import Reply
 from respkv.resp.encoder import encode, encode_commands
 from respkv.resp.inline import UnbalancedQuotesError, split_words
@@ -170,7 +170,7 @@ def data_commands(rng: Random) -> None:
             args[2:4] = [b"0", dump_payload(rng)]
         assert machine.can_run(args), args
         if spec.is_readonly:
-            with suppress(InDoubt):  # the run answers it
+            with suppress(ReadNeedsLog):  # the run answers it
                 encode(machine.read(args), 2)
         ops.append(args)
     for reply in _run(machine, rng.randrange(1 << 45), ops):

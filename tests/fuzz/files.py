@@ -18,7 +18,7 @@ from respkv.fileio.disk import Disk
 from respkv.raft import journal as raft_journal
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
-from respkv.raft.segment import FRAME, HEAD_BYTES, MAGIC, Head, JournalDamaged, list_segments
+from respkv.raft.segment import FRAME, HEAD_BYTES, MAGIC, Head, JournalCorrupt, list_segments
 from respkv.storage import Bitcask, Damaged, check, columns, record
 from respkv.storage.bitcask.frame import FileHead, find_headers, frames
 from tests.fuzz.source import mutate, some_bytes
@@ -172,7 +172,7 @@ def _journal_files() -> tuple[Files, Entries]:
 
 
 def journals(rng: Random) -> None:
-    """A damaged journal opens with entries that were there, or says `JournalDamaged`; and so does the check."""
+    """A damaged journal opens with entries that were there, or says `JournalCorrupt`; and so does the check."""
     files, ever = _journal_files()
     path = _directory()
     try:
@@ -187,7 +187,7 @@ def journals(rng: Random) -> None:
         raft_journal.check(path)
         try:
             journal = Journal.open(path, SHARDS, segment_bytes=1500)
-        except JournalDamaged as error:
+        except JournalCorrupt as error:
             assert error.file.is_relative_to(path)
             return
         journal.close()

@@ -30,8 +30,8 @@ from respkv.raft.chunking import PIECE
 from respkv.raft.clock import Clock
 from respkv.raft.follower import LogDivergence
 from respkv.raft.journal import Journal
-from respkv.raft.log import Standing
-from respkv.reply import NULL_ARRAY, OK, LongBulk, OrderedSet, Pairs, RespError, Simple, Verbatim
+from respkv.raft.log import VoterStatus
+from respkv.reply import NULL_ARRAY, OK, LargeBulk, OrderedSet, Pairs, RespError, Simple, Verbatim
 from respkv.resp.encoder import encode as encode_reply
 from respkv.server.auth.access import Access
 from respkv.server.auth.users import USERS_HAVE, USERS_TELL, SharedUsers
@@ -51,7 +51,7 @@ from respkv.shard.pipeline.batcher import Caller
 from respkv.shard.protocol import messages
 from respkv.shard.protocol.entry import Origin, Written, encode_entry, encode_replies
 from respkv.shard.protocol.legacy import Guarded
-from respkv.shard.protocol.runs import LongPut, Ops, Puts, encode_runs
+from respkv.shard.protocol.runs import LargePut, Ops, Puts, encode_runs
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, exec_args
 from respkv.shard.replica.replica import Replica
 from respkv.storage.batch import CLEAR_FIELD, TOMBSTONE_FIELD
@@ -253,7 +253,7 @@ def entries(rng: Random, index: int, term: int) -> list[Any]:
 def replies(rng: Random, count: int) -> list[Any]:
     pairs, members = Pairs([(b"a", 1.5)]), OrderedSet([b"a"])
     kinds = (b"x", 1, None, 1.5, True, [b"a", [1]], {b"a": 1}, pairs, members, OK, Simple(b"a"), RespError("ERR x"))
-    return [rng.choice((*kinds, Verbatim(b"x"), NULL_ARRAY, LongBulk(4, []))) for _ in range(count)]
+    return [rng.choice((*kinds, Verbatim(b"x"), NULL_ARRAY, LargeBulk(4, []))) for _ in range(count)]
 
 
 def raft_message(rng: Random, replica: Replica) -> list[Any]:
@@ -286,7 +286,14 @@ def raft_message(rng: Random, replica: Replica) -> list[Any]:
             [raft.SNAPSHOT_END, 0, 5, rng.randrange(3)],
             [raft.SNAPSHOT_ACK, 0, 5, rng.randrange(-1, 4)],
             [raft.INTRODUCE, 0, 9, rng.choice(("life", "other")), rng.randrange(4)],
-            [raft.INTRODUCED, 0, replica.membership._question, bool(rng.randrange(2)), term, rng.choice((-1, last))],
+            [
+                raft.INTRODUCED,
+                0,
+                replica.voter_recovery._question,
+                bool(rng.randrange(2)),
+                term,
+                rng.choice((-1, last)),
+            ],
         )
     )
 
@@ -298,14 +305,14 @@ def proposers_message(rng: Random, replica: Replica, requests: list[int]) -> lis
     outcome: Any = rng.choice(
         ([0, replies(rng, rng.randrange(4))], [1, None], [1, ["n3", 4]], [2, RespError("MISCONF x")])
     )
-    long_runs = encode_runs([LongPut(1, b"long", 4), *runs(rng)])  # type: ignore[list-item]
+    long_runs = encode_runs([LargePut(1, b"long", 4), *runs(rng)])  # type: ignore[list-item]
     return rng.choice(
         (
             [messages.FORWARD, 0, 1, term, encode_runs(runs(rng))],
             [messages.FORWARDED, 0, request, *outcome],
             [messages.READ, 0, 3, term, [*_READS, exec_args([], _READS), [WATCH_OP, b"k"]]],
             [messages.READ_DONE, 0, request, *outcome],
-            [messages.READ_DONE, 0, request, 0, [LongBulk(4, [])], [b"ab", b"cd"]],
+            [messages.READ_DONE, 0, request, 0, [LargeBulk(4, [])], [b"ab", b"cd"]],
             [messages.FORWARD_LONG, 0, 1, term, long_runs, [b"lo", b"ng"]],
             [messages.LATER, 0, request, 1 << 20],
             [ACKS_ASK, 0, 1, rng.choice((0, 5))],
@@ -407,7 +414,7 @@ def news_message(rng: Random) -> list[Any]:
 class FuzzedNode:
     """A replica with all that belongs to it, and the checks of messages that `respkv.node.node` makes."""
 
-    def __init__(self, path: Path, standing: Standing) -> None:
+    def __init__(self, path: Path, voter_status: VoterStatus) -> None:
         self.journal = Journal.open(path / "journal", [0], segment_bytes=1 << 16)
         flags = {"dir": str(path), "journal-segment-bytes": "64kb", "segment-bytes": "64kb", "read-cache-bytes": "0"}
         self.sent: list[Any] = []
@@ -432,7 +439,7 @@ class FuzzedNode:
         self.shared_users = SharedUsers(Access(Live(load(environ={}, flags=flags)), {}), *roll)
         self.shared_users.start()
         self.talk = Talk(self.replica, self._send)
-        self.replica.group.log.stand(standing)
+        self.replica.group.log.set_voter_status(voter_status)
         self.turn()
         for peer in PEERS:
             self.replica.link_up(peer)
@@ -465,7 +472,7 @@ class FuzzedNode:
         self.replica.apply_answered()
         for shard_log in self.journal.count_written():
             if shard_log is self.replica.group.log:
-                self.replica.group.durable_moved()
+                self.replica.group.durable_advanced()
 
     def client(self, rng: Random) -> Waiter:
         waiter = Waiter()
@@ -509,7 +516,7 @@ def messages_of_a_peer(rng: Random) -> None:
     or is harmless; what is sent can travel, nobody is answered twice, and the replica goes on."""
     path = Path(tempfile.mkdtemp(prefix="respkv-fuzz-", dir="/dev/shm" if Path("/dev/shm").is_dir() else None))
     with Time() as time:
-        node = FuzzedNode(path, rng.choice((Standing.VOTER, Standing.VOTER, *Standing)))
+        node = FuzzedNode(path, rng.choice((VoterStatus.VOTER, VoterStatus.VOTER, *VoterStatus)))
         try:
             _converse(rng, node, time)
             group = node.replica.group
@@ -543,7 +550,7 @@ def _converse(rng: Random, node: FuzzedNode, time: Time) -> None:
     group = node.replica.group
     if rng.randrange(2):
         _elect(node, time)
-        assert group.readable or group.log.standing is not Standing.VOTER
+        assert group.readable or group.log.voter_status is not VoterStatus.VOTER
     else:
         node.deliver("n2", [raft.APPEND, 0, group.term + 1, 0, group.log.last_index, group.log[-1][2], time.at, []])
     for _ in range(rng.randrange(1, 20)):

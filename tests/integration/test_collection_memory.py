@@ -17,7 +17,7 @@ from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.collections.memory import Pages
 from respkv.keyspace.collections.pages import Part
 from respkv.keyspace.collections.tree import Root
-from respkv.keyspace.values import InDoubt
+from respkv.keyspace.values import ReadNeedsLog
 from respkv.server.limits.eviction import COLLECTIONS_BYTES_MIN, share_out
 from respkv.storage.record import Record
 from tests.support.one_shard import OneShard
@@ -140,7 +140,7 @@ def test_the_size_of_a_write_includes_all_parts_of_a_large_collection(shard: One
     changes = shard.db.end()
     written = sum(len(state.value) for state in changes.batch.changes.values() if isinstance(state, Record))
     assert 60_000 * 15 < written <= changes.value_bytes + 100
-    shard.db.forget_run()
+    shard.db.discard_transaction()
 
 
 def test_memory_is_freed_incrementally(shard: OneShard) -> None:
@@ -214,7 +214,7 @@ def test_unapplied_writes_stay_invisible_even_with_no_cache_memory(shard: OneSha
         db.changing(HashValue, b"h%d" % number).put(b"1", b"new")
     changes = db.end()
     for number in range(3):
-        with pytest.raises(InDoubt):
+        with pytest.raises(ReadNeedsLog):
             db.collection(HashValue, b"h%d" % number)
     db.append(db.engine.applied + 1, 1, db.now_ms, changes.batch.columns(), changes)
     assert [shard(b"HGET h%d 1" % number) for number in range(3)] == [b"new"] * 3

@@ -8,7 +8,7 @@ from typing import Any
 
 from structlog.testing import capture_logs
 
-from respkv.shard.pipeline.leader_hint import LeaderNews
+from respkv.shard.pipeline.leader_hint import LeaderChangeLog
 from tests.support.running import eventually, respkv_cluster
 
 TOLD = {"event": "leader_known", "log_level": "info", "shard": 2}
@@ -20,7 +20,7 @@ def group(leader: str | None, term: int, *, asks: bool = False) -> Any:
 
 
 def test_a_new_remote_leader_or_term_is_logged_once() -> None:
-    news = LeaderNews("n1", 5.0, 0.0)
+    news = LeaderChangeLog("n1", 5.0, 0.0)
     with capture_logs() as events:
         for at, now in enumerate([("n2", 1), ("n2", 1), ("n3", 2), ("n3", 2), ("n1", 3), ("n3", 4), ("n3", 5)]):
             news.look(group(*now), float(at))
@@ -30,7 +30,7 @@ def test_a_new_remote_leader_or_term_is_logged_once() -> None:
 
 def test_a_missing_leader_is_logged_once_after_a_delay_and_so_is_the_next_leader() -> None:
     """The leader counts as missing both when it is unknown and while the replica runs a pre-vote."""
-    news = LeaderNews("n1", 5.0, 0.0)
+    news = LeaderChangeLog("n1", 5.0, 0.0)
     with capture_logs() as events:
         news.look(group("n2", 1), 10.0)
         for now in range(11, 30):

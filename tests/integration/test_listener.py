@@ -11,7 +11,7 @@ import uvloop
 
 from respkv.config import ConfigError
 from respkv.net import listener
-from respkv.net.listener import ACCEPTS_PER_TURN, connect, listen
+from respkv.net.listener import ACCEPTS_PER_ITERATION, connect, listen
 from tests.support.running import free_ports
 
 HOST = "127.0.0.1"
@@ -46,7 +46,7 @@ async def turns_until_all_are_in(guests: int) -> int:
 
 
 def test_many_connections_are_accepted_per_loop_iteration() -> None:
-    guests = 8 * ACCEPTS_PER_TURN
+    guests = 8 * ACCEPTS_PER_ITERATION
     assert uvloop.run(turns_until_all_are_in(guests)) < guests / 4
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from respkv.shard.pipeline.leader import HELD_BYTES_MAX
-from respkv.shard.pipeline.pace import PATIENCE_S, TRUSTED, Pace
+from respkv.shard.pipeline.pace import PATIENCE_S, TRUSTED, BatchPacer
 from tests.support.nodes import Waiter, alone, serving
 from tests.support.raft_world import World, writes
 from tests.support.worlds import idle, outcome, worlds
@@ -36,7 +36,7 @@ def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[.
     ],
 )
 def test_a_batch_is_held_while_each_loop_iteration_adds_writes(gathered: list[int], held: list[bool]) -> None:
-    pace = Pace(lambda: 0.0)
+    pace = BatchPacer(lambda: 0.0)
     found = []
     for count in gathered:
         pace.look(count)
@@ -45,7 +45,7 @@ def test_a_batch_is_held_while_each_loop_iteration_adds_writes(gathered: list[in
 
 
 def test_clients_split_into_two_batches_are_merged_again() -> None:
-    pace = Pace(lambda: 0.0)
+    pace = BatchPacer(lambda: 0.0)
     for gathered in 1, 25:  # a single client, then the first half of the clients
         pace.look(gathered)
     held = []
@@ -66,7 +66,7 @@ def test_clients_split_into_two_batches_are_merged_again() -> None:
 
 def test_a_batch_is_released_after_the_maximum_delay() -> None:
     now = 7.0
-    pace = Pace(lambda: now)
+    pace = BatchPacer(lambda: now)
     for count, after_s, holds in [(2, 0.0, True), (4, 0.9, True), (6, 1.0, False), (2, 1.1, True), (4, 2.0, True)]:
         now = 7.0 + after_s * PATIENCE_S
         pace.look(count)

@@ -19,8 +19,8 @@ from respkv.node.journal_sync import INLINE_SYNC_BYTES_MAX
 from respkv.raft.clock import Clock
 from respkv.raft.messages import ACK
 from respkv.shard.pipeline import applier as applying
-from respkv.shard.pipeline.applier import DECODED_MAX, Applying
-from respkv.shard.pipeline.inflight import Outcomes
+from respkv.shard.pipeline.applier import DECODED_MAX, Applier
+from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.protocol import validation
 from respkv.shard.protocol.entry import Entry, decode_entry, encode_entry
 from respkv.shard.state import executor
@@ -298,8 +298,8 @@ def test_a_follower_decodes_an_entry_once(tmp_path: Path, monkeypatch: pytest.Mo
 
 def test_a_decoded_entry_is_reused_only_for_the_same_command() -> None:
     machine = MagicMock()
-    outcomes = Outcomes(MagicMock(), MagicMock(), send=MagicMock(), wake=MagicMock())
-    applying = Applying(
+    outcomes = InFlightBatches(MagicMock(), MagicMock(), send=MagicMock(), wake=MagicMock())
+    applying = Applier(
         "b", MagicMock(writer=machine), outcomes, MagicMock(), wake=MagicMock(), offload=MagicMock(), fatal=MagicMock()
     )
     command, other = (encode_entry(now_ms, [], []) for now_ms in (1, 2))

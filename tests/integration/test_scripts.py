@@ -18,7 +18,7 @@ import redis
 from respkv.keyspace.system import LAYOUT, USERS, script_key, system_key
 from respkv.scripting.watchdog import EXIT_STATUS
 from respkv.shard.protocol.runs import Ops
-from respkv.shard.state.executor import EndedCommand, Result
+from respkv.shard.state.executor import CommandAborted, Result
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.scripts import Running
 from respkv.storage.bitcask.bitcask import Bitcask
@@ -346,7 +346,7 @@ MALICE = {
 @pytest.mark.parametrize("title", MALICE)
 def test_a_misbehaving_script_leaves_the_shard_working(shard: Shard, title: str) -> None:
     shard(b"SET", b"kept", b"1")
-    with contextlib.suppress(EndedCommand):
+    with contextlib.suppress(CommandAborted):
         shard(b"EVAL", MALICE[title].encode(), b"0")
     after = b"redis.call('INCR', 'kept') return {redis.call('GET', 'kept'), type(cjson)}"
     assert shard(b"EVAL", after, b"0") == [b"2", b"table"]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from respkv.keyspace.suspension import TooLong
+from respkv.keyspace.suspension import ReadTooSlow
 from respkv.keyspace.usage import LFU_INIT, Frequency
 from respkv.shard.protocol.runs import Ops, sent_by
 from respkv.shard.protocol.transaction import exec_args
@@ -146,5 +146,5 @@ def test_a_script_can_call_command_info(node: NodeProcess) -> None:
 
 def test_a_slow_script_does_not_run_unchecked_on_a_follower(tmp_path: Path) -> None:
     """After READONLY, the caller forwards a slow script to the leader, which can suspend and kill it."""
-    with leading(tmp_path) as leader, pytest.raises(TooLong):
+    with leading(tmp_path) as leader, pytest.raises(ReadTooSlow):
         leader.machine.read([b"EVAL_RO", b"for i = 1, 1e9 do end", b"0"], stale=True)

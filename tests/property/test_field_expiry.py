@@ -18,7 +18,7 @@ from respkv.keyspace.collections import memory, pages, timers
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import LAYOUT, TIMERS_BUCKET
-from respkv.keyspace.values import InDoubt
+from respkv.keyspace.values import ReadNeedsLog
 from respkv.storage.bitcask.bitcask import Bitcask
 
 KEYS = [b"a", b"b", b"c"]
@@ -151,7 +151,7 @@ def test_fields_exist_until_they_expire(tmp_path: Path, monkeypatch: pytest.Monk
         world.db.now_ms = world.now_ms
         try:
             world.check()
-        except InDoubt:
+        except ReadNeedsLog:
             doubts += 1
             world.check_single_fields()
         if rng.random() < 0.02:

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from respkv.raft.journal import Journal, check
-from respkv.raft.log import NO_OP, ShardLog, Standing
+from respkv.raft.log import NO_OP, ShardLog, VoterStatus
 from tests.support.raft_world import VolatileDisk
 
 SHARDS = (0, 1)
@@ -91,11 +91,11 @@ class JournalMachine(RuleBasedStateMachine):
         state[2][:] = [(NO_OP, index, state[0])]
         self.journal.logs[shard].reset(index, state[0])
 
-    @rule(shard=shards, standing=st.sampled_from(Standing))
-    def lose(self, shard: int, standing: Standing) -> None:
+    @rule(shard=shards, voter_status=st.sampled_from(VoterStatus))
+    def lose(self, shard: int, voter_status: VoterStatus) -> None:
         shard_log = self.journal.logs[shard]
         shard_log.lose()
-        shard_log.stand(standing)
+        shard_log.set_voter_status(voter_status)
         self.model[shard][2][:] = [(NO_OP, 1, 0)]
 
     @rule(shard=shards, higher=st.integers(0, 2), vote=st.sampled_from([None, "a", "node-b"]))

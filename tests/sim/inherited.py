@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from respkv.raft.chunking import Body, LongAppend
-from respkv.raft.log import NO_OP, Standing
+from respkv.raft.chunking import Body, ChunkedAppend
+from respkv.raft.log import NO_OP, VoterStatus
 from respkv.shard.protocol.legacy import Guarded
-from respkv.shard.protocol.runs import LongPut, Ops, Puts
+from respkv.shard.protocol.runs import LargePut, Ops, Puts
 from respkv.shard.protocol.transaction import EXEC_OP, Watched, exec_args
 from respkv.shard.replica.repair import open_journal
 from respkv.storage.record import STRING, Record, encode_puts, fingerprint_of
@@ -43,7 +43,7 @@ class _Entry:
 
     def add_to(self, log: ShardLog) -> None:
         if self._value:
-            LongAppend(Body([len(self._value)], [self._value]), self._content).finish(log, 1)
+            ChunkedAppend(Body([len(self._value)], [self._value]), self._content).finish(log, 1)
         else:
             log.add(b"\0" + self._content, log.last_index + 1, 1)
 
@@ -66,7 +66,7 @@ def inherit(world: World) -> None:
 def _write(node: SimNode, entries: dict[int, list[_Entry]]) -> None:
     journal = open_journal(node.config(), node.world.topology.shards_of(node.name), node.disk)
     for shard, log in journal.logs.items():
-        log.stand(Standing.VOTER)
+        log.set_voter_status(VoterStatus.VOTER)
         log.setCurrentTerm(1, node.world.topology.shards[shard].replicas[0])
         log.add(NO_OP, log.last_index + 1, 1)
         for entry in entries[shard]:
@@ -119,7 +119,7 @@ class _Past:
             is_put = args[0] == b"SET" and len(args) == 3
             if is_put and len(args[2]) >= self._world.scenario.mib:
                 self._run(args)
-                return _Entry(self._now_ms, [*runs, LongPut(few_slots(args[1]), args[1], len(args[2]))], args[2])
+                return _Entry(self._now_ms, [*runs, LargePut(few_slots(args[1]), args[1], len(args[2]))], args[2])
             self._run(args)
             if is_put:
                 runs.append(Puts([few_slots(args[1])], [args[1]], *encode_puts([args[1]], [args[2]])))

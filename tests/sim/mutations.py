@@ -31,28 +31,28 @@ from respkv.raft.journal import Journal
 from respkv.raft.lease import Lease
 from respkv.raft.log import ShardLog
 from respkv.raft.messages import ACK, Ack, Append
-from respkv.raft.pysyncobj_adapter import Core
+from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
 from respkv.raft.replication import Replicator
 from respkv.server.dispatch import batched, general
-from respkv.shard.handle import Proposer
-from respkv.shard.pipeline.applier import Applying
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.applier import Applier
 from respkv.shard.pipeline.batcher import ClientBatch
-from respkv.shard.pipeline.blocked import Blocked
-from respkv.shard.pipeline.inflight import Outcomes
-from respkv.shard.pipeline.leader import Leading
-from respkv.shard.pipeline.leader_hint import Leadership
+from respkv.shard.pipeline.blocked import BlockedClients
+from respkv.shard.pipeline.inflight import InFlightBatches
+from respkv.shard.pipeline.leader import LeaderRole
+from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.reads import Read, Reads
 from respkv.shard.protocol import validation
 from respkv.shard.protocol.entry import Entry, Origin, decode_replies
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.protocol.transaction import Watched
 from respkv.shard.replica import replica as replica_module
-from respkv.shard.replica.maintenance import Upkeep
+from respkv.shard.replica.maintenance import ReplicaMaintenance
 from respkv.shard.state import legacy
 from respkv.shard.state.clock import ShardTime
 from respkv.shard.state.executor import Executor
 from respkv.shard.state.machine import Machine
-from respkv.shard.state.wait_queues import Lines
+from respkv.shard.state.wait_queues import WaitQueues
 from respkv.shard.state.watches import Watches
 from respkv.storage.batch import CLEAR_FIELD, Patch
 from respkv.storage.bitcask import reading
@@ -318,14 +318,14 @@ def ack_before_sync(replace: Callable[..., None]) -> None:
 
 @mutation("the leader counts its own entries before they are synced", **_UNEVEN_DISKS)
 def own_vote_before_sync(replace: Callable[..., None]) -> None:
-    original = Core.move_commit
+    original = PySyncObjAdapter.move_commit
 
-    def move_commit(self: Core) -> None:
+    def move_commit(self: PySyncObjAdapter) -> None:
         durable, self.log.durable = self.log.durable, self.log.last_index
         original(self)
         self.log.durable = durable
 
-    replace(Core, "move_commit", move_commit)
+    replace(PySyncObjAdapter, "move_commit", move_commit)
 
 
 @mutation("votes are sent before the term and vote are durable", **_FULL_POWER_LOSS)
@@ -346,19 +346,19 @@ def truncates_a_matching_tail(replace: Callable[..., None]) -> None:
 
 @mutation("an APPEND that does not match moves the commit index", **_ISOLATED_LEADER)
 def commit_by_unverified_append(replace: Callable[..., None]) -> None:
-    take, on_append = Core.take, Follower.on_append
+    take, on_append = PySyncObjAdapter.take, Follower.on_append
 
     def remember(self: Follower, name: str, message: Any) -> None:
         self._core.told_commit = message.commit
         on_append(self, name, message)
 
-    def pass_on(self: Core, name: str, message: dict[str, Any]) -> None:
+    def pass_on(self: PySyncObjAdapter, name: str, message: dict[str, Any]) -> None:
         if message["type"] == "append_entries":
             message["commit_index"] = self.told_commit
         take(self, name, message)
 
     replace(Follower, "on_append", remember)
-    replace(Core, "take", pass_on)
+    replace(PySyncObjAdapter, "take", pass_on)
 
 
 @mutation("entries not verified against the leader's log are acknowledged", **_SHORT_TERMS)
@@ -430,7 +430,7 @@ def lease_kept_in_transfer(replace: Callable[..., None]) -> None:
 
 @mutation("a new leader serves reads before its first entry is applied", **_LEADERS, **_SLOW_DISK)
 def reads_before_first_entry(replace: Callable[..., None]) -> None:
-    replace(Core, "readable", property(lambda self: self.leader))
+    replace(PySyncObjAdapter, "readable", property(lambda self: self.leader))
 
 
 @mutation("acknowledged writes are applied later without suspending the lease", **_SMALL)
@@ -438,12 +438,12 @@ def reads_before_puts_are_applied(replace: Callable[..., None]) -> None:
     def promise(group: Group, index: int) -> None:
         group.replicator.promised = index
 
-    def apply_answered(self: Leading) -> None:
+    def apply_answered(self: LeaderRole) -> None:
         if not self._group.leader:
             self._group.apply_committed()
 
     replace(Group, "promise", promise)
-    replace(Leading, "apply_acknowledged", apply_answered)
+    replace(LeaderRole, "apply_acknowledged", apply_answered)
 
 
 @mutation(
@@ -509,21 +509,21 @@ def reads_left_behind(replace: Callable[..., None]) -> None:
 
 @mutation("a request sent to a lost leader is proposed again", **_LEADERS, **_BUSY, kinds=("counter", "append"))
 def proposes_twice(replace: Callable[..., None]) -> None:
-    original = Proposer.link_lost
+    original = ShardHandle.link_lost
 
-    def link_lost(self: Proposer, peer: str) -> None:
+    def link_lost(self: ShardHandle, peer: str) -> None:
         original(self, peer)
         forwards = self.outcomes.forwards
         for request in [request for request, batch in forwards.items() if batch.target == peer]:
             self.outcomes.requeue([forwards.pop(request)])
 
-    replace(Proposer, "link_lost", link_lost)
+    replace(ShardHandle, "link_lost", link_lost)
 
 
 @mutation("a forwarded batch is accepted in any term", **_LEADERS, **_BUSY, latency_s=(0.001, 0.2))
 def forwards_of_any_term(replace: Callable[..., None]) -> None:
-    replace(Leadership, "leads_in", lambda self, term: self._group is not None and self._group.leader)
-    replace(Outcomes, "refuse_stale", lambda self, leads_in: None)
+    replace(LeaderHint, "leads_in", lambda self, term: self._group is not None and self._group.leader)
+    replace(InFlightBatches, "refuse_stale", lambda self, leads_in: None)
 
 
 @mutation("a read expires keys by a time that no entry has recorded", **_EXPIRING)
@@ -570,14 +570,14 @@ def index_behind_data(replace: Callable[..., None]) -> None:
 
 @mutation("the journal is trimmed beyond the synced data", **_POWER, journal_keep_bytes=0, segment_bytes=1 << 16)
 def trimmed_too_far(replace: Callable[..., None]) -> None:
-    original = Upkeep._trim
+    original = ReplicaMaintenance._trim
 
-    def trim(self: Upkeep) -> None:
+    def trim(self: ReplicaMaintenance) -> None:
         synced, self.engine.synced = self.engine.synced, self.group.applied
         original(self)
         self.engine.synced = synced
 
-    replace(Upkeep, "_trim", trim)
+    replace(ReplicaMaintenance, "_trim", trim)
 
 
 @mutation("a torn tail of the journal is accepted as intact", **_POWER, **_BUSY, value_bytes=(1, 1, 100, 1500))
@@ -624,18 +624,18 @@ def checksum_not_verified(replace: Callable[..., None]) -> None:
 
 @mutation("commands are executed while an entry is in flight", **_SMALL, **_BUSY, kinds=("counter",), keys=1)
 def runs_ahead(replace: Callable[..., None]) -> None:
-    replace(Leading, "_may_run", property(lambda self: self._group.readable))
+    replace(LeaderRole, "_may_run", property(lambda self: self._group.readable))
 
 
 @mutation("a leader executes commands before an entry of its term is applied", **_LEADERS, **_BUSY, kinds=("counter",))
 def runs_before_first_entry(replace: Callable[..., None]) -> None:
-    may_run = Leading._may_run.fget
+    may_run = LeaderRole._may_run.fget
     assert may_run is not None
 
-    def runs(self: Leading) -> bool:
+    def runs(self: LeaderRole) -> bool:
         return may_run(self) if self._group.readable else not self._outcomes.proposals
 
-    replace(Leading, "_may_run", property(runs))
+    replace(LeaderRole, "_may_run", property(runs))
 
 
 @mutation("reads see executed but uncommitted writes", **_SMALL, **_BUSY, kinds=("group", "long"), keys=1)
@@ -692,9 +692,9 @@ def deadlines_of_own_runs(replace: Callable[..., None]) -> None:
 
 @mutation("a write that changes nothing gets no entry", **_UNEQUAL_CLOCKS)
 def no_entry_for_nothing(replace: Callable[..., None]) -> None:
-    original = Leading._run
+    original = LeaderRole._run
 
-    def run_batches(self: Leading, now_ms: int, batches: list[ClientBatch]) -> Any:
+    def run_batches(self: LeaderRole, now_ms: int, batches: list[ClientBatch]) -> Any:
         ran = original(self, now_ms, batches)
         if ran is None or len(ran.changes.batch) or not self._reads._leadership.has_lease:
             return ran
@@ -702,31 +702,31 @@ def no_entry_for_nothing(replace: Callable[..., None]) -> None:
             self._outcomes.settle(batch, batch.replies)
         return None
 
-    replace(Leading, "_run", run_batches)
+    replace(LeaderRole, "_run", run_batches)
 
 
 @mutation("replies are sent after execution instead of after commit", **_ISOLATED_LEADER)
 def replies_before_commit(replace: Callable[..., None]) -> None:
-    original = Leading._propose
+    original = LeaderRole._propose
 
-    def propose(self: Leading) -> None:
+    def propose(self: LeaderRole) -> None:
         original(self)
         for proposal in self._outcomes.proposals.values():
             self._outcomes.settle_proposal(proposal)
 
-    replace(Leading, "_propose", propose)
+    replace(LeaderRole, "_propose", propose)
 
 
 @mutation("an entry is mistaken for another term's proposal at the same index", **_ISOLATED_LEADER)
 def proposals_of_any_term(replace: Callable[..., None]) -> None:
-    replace(Outcomes, "proposal_at", lambda self, index, term: self.proposals.pop(index, None))
+    replace(InFlightBatches, "proposal_at", lambda self, index, term: self.proposals.pop(index, None))
 
 
 @mutation("a node takes replies from an entry of another request", **_BUSY, kinds=("counter",))
 def replies_to_another_request(replace: Callable[..., None]) -> None:
-    original = Applying._applied
+    original = Applier._applied
 
-    def applied(self: Applying, entry: Entry, proposal: Any) -> None:
+    def applied(self: Applier, entry: Entry, proposal: Any) -> None:
         for origin in entry.origins:
             request, batch = next(iter(self._outcomes.forwards.items()), (0, None))
             if origin.node == self._node and batch is not None:
@@ -735,14 +735,14 @@ def replies_to_another_request(replace: Callable[..., None]) -> None:
                     origin.request = request
         original(self, entry, proposal)
 
-    replace(Applying, "_applied", applied)
+    replace(Applier, "_applied", applied)
 
 
 @mutation("a forwarded request is split across entries", **_LEADERS, **_BUSY, kinds=("counter",), pipeline_max=8)
 def requests_divided(replace: Callable[..., None]) -> None:
-    original = Leading._take
+    original = LeaderRole._take
 
-    def take(self: Leading) -> list[ClientBatch]:
+    def take(self: LeaderRole) -> list[ClientBatch]:
         """Takes only the first command; the entry of the remaining ones names the request."""
         batch = self._outcomes.queue[0]
         if batch.origin is None or batch.request == 0 or len(batch.runs) != 1 or len(batch.sinks) < 2:
@@ -754,59 +754,59 @@ def requests_divided(replace: Callable[..., None]) -> None:
         batch.runs, batch.sinks = [Ops(run.commands[1:])], batch.sinks[1:]
         return [first]
 
-    def origins(self: Leading, batches: list[ClientBatch]) -> list[Origin]:
+    def origins(self: LeaderRole, batches: list[ClientBatch]) -> list[Origin]:
         return [Origin(batch.origin, batch.request, b"") for batch in batches if batch.origin is not None]
 
-    replace(Leading, "_take", take)
-    replace(Leading, "_origins", origins)
+    replace(LeaderRole, "_take", take)
+    replace(LeaderRole, "_origins", origins)
 
 
 @mutation(
     "a node does not recognize its forwarded requests in the log", **_LEADERS, **_BUSY, kinds=("counter", "append")
 )
 def log_not_searched(replace: Callable[..., None]) -> None:
-    def applied(self: Applying, entry: Entry, proposal: Any) -> None:
+    def applied(self: Applier, entry: Entry, proposal: Any) -> None:
         if proposal is not None:
             self._outcomes.settle_proposal(proposal)
 
-    replace(Applying, "_applied", applied)
+    replace(Applier, "_applied", applied)
 
 
 @mutation("a request whose replies were too large for its entry is executed again", **_LOST_REPLIES)
 def large_replies_executed_again(replace: Callable[..., None]) -> None:
-    original = Outcomes.settle_forwarded
+    original = InFlightBatches.settle_forwarded
 
-    def settle(self: Outcomes, request: int, encoded: bytes) -> None:
+    def settle(self: InFlightBatches, request: int, encoded: bytes) -> None:
         if encoded or not self.forwards[request].sinks:
             original(self, request, encoded)
         else:
             self.requeue([self.forwards.pop(request)])
 
-    replace(Outcomes, "settle_forwarded", settle)
+    replace(InFlightBatches, "settle_forwarded", settle)
 
 
 @mutation("requests in flight are retried after a snapshot that may contain them", **_REFILLED)
 def snapshot_without_requests(replace: Callable[..., None]) -> None:
-    def installed(self: Outcomes) -> None:
+    def installed(self: InFlightBatches) -> None:
         proposed = [batch for proposal in self.proposals.values() for batch in proposal.batches]
         forwarded = list(self.forwards.values())
         self.proposals.clear()
         self.forwards.clear()
         self.requeue(proposed + forwarded)
 
-    replace(Outcomes, "installed", installed)
+    replace(InFlightBatches, "installed", installed)
 
 
 @mutation("a request that was certainly not applied is failed instead of retried", **_LEADERS, **_BUSY)
 def gives_up_early(replace: Callable[..., None]) -> None:
-    def requeue(self: Outcomes, batches: list[ClientBatch]) -> None:
+    def requeue(self: InFlightBatches, batches: list[ClientBatch]) -> None:
         for batch in batches:
             if batch.origin is not None:
                 self._refuse(batch)
             else:
                 self.fail(batch, errors.cluster_down())
 
-    replace(Outcomes, "requeue", requeue)
+    replace(InFlightBatches, "requeue", requeue)
 
 
 @mutation("EXEC ignores the watched keys", **_SMALL, **_BUSY, kinds=("transaction",), keys=2)
@@ -853,12 +853,12 @@ def old_entries_passed_over(replace: Callable[..., None]) -> None:
 
 @mutation("a leader does not check which waiters earlier leaders have served", **_WAITING)
 def served_by_two_leaders(replace: Callable[..., None]) -> None:
-    replace(Lines, "_reply_to", lambda self, name, known: None)
+    replace(WaitQueues, "_reply_to", lambda self, name, known: None)
 
 
 @mutation("waiters are not registered again with a new leader", **_WAITING)
 def waiters_not_registered_again(replace: Callable[..., None]) -> None:
-    replace(Blocked, "register_again", lambda self: None)
+    replace(BlockedClients, "register_again", lambda self: None)
 
 
 _MISTAKES: dict[str, Any] = {

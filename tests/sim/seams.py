@@ -36,7 +36,7 @@ from respkv.shard.pipeline import batcher as batches_module
 from respkv.shard.pipeline import leader as leading_module
 from respkv.shard.pipeline import reads as reads_module
 from respkv.shard.pipeline.batcher import ClientBatch
-from respkv.shard.pipeline.inflight import Outcomes
+from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.pipeline.reads import Read, Reads
 from respkv.shard.protocol import entry as entry_module
 from respkv.shard.protocol import large_values as shard_long_module
@@ -242,11 +242,11 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
 
     answer_read = Reads._answer
 
-    def fail(self: Outcomes, batch: ClientBatch, error: RespError) -> None:
+    def fail(self: InFlightBatches, batch: ClientBatch, error: RespError) -> None:
         world.watch.given_up(self._shard.id, batch, error)
         fail_batch(self, batch, error)
 
-    fail_batch = Outcomes.fail
+    fail_batch = InFlightBatches.fail
 
     def call(self: Script, words: list[bytes]) -> Any:
         """Suspends scripts at their calls instead of in Lua's hook, whose checks depend on the real clock."""
@@ -302,7 +302,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         (sending_module, "MESSAGE_BYTES", world.scenario.message_bytes),
         (sending_module, "WINDOW_BYTES", world.scenario.window_bytes),
         (Reads, "_answer", answer),
-        (Outcomes, "fail", fail),
+        (InFlightBatches, "fail", fail),
         (Script, "check", lambda self: None),
         (Script, "call", call),
         (cleanup_module, "asyncio", _Asyncio(world)),

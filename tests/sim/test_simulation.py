@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from respkv.shard.protocol.large_values import LongApply
+from respkv.shard.protocol.large_values import ChunkedApplier
 from tests.sim.seams import Worker
 
 RANDOM_SEEDS = 20
@@ -74,7 +74,7 @@ def test_dropping_a_large_entry_completes_its_job_without_waiting_for_simulated_
     def slices() -> Any:
         yield lambda: order.append("written")
 
-    apply = LongApply(Worker(world).submit, lambda: order.append("resumed"), lambda error: None)
+    apply = ChunkedApplier(Worker(world).submit, lambda: order.append("resumed"), lambda error: None)
     assert not apply.advance(slices)
     apply.drop()
     order.append("closed")

@@ -28,7 +28,7 @@ from weakref import WeakKeyDictionary
 from respkv import errors
 from respkv.fileio.checksum import crc32
 from respkv.raft.chunking import PIECE
-from respkv.raft.log import Standing
+from respkv.raft.log import VoterStatus
 
 if TYPE_CHECKING:
     from respkv.raft.log import ShardLog
@@ -54,7 +54,7 @@ class Broken(AssertionError):
 
 def _has_on_disk(log: ShardLog, index: int, term: int) -> bool:
     """Returns whether the entry is durable in `log`. A learner counts too: it cannot vote until it has it again."""
-    if log.standing is Standing.LEARNER or index <= log.base_index:
+    if log.voter_status is VoterStatus.LEARNER or index <= log.base_index:
         return True
     return index <= log.durable and log.term_at(index) == term
 

@@ -7,9 +7,9 @@ from typing import Any
 
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
-from respkv.raft.log import Standing
+from respkv.raft.log import VoterStatus
 from respkv.raft.messages import INTRODUCE
-from respkv.raft.rejoin import Membership
+from respkv.raft.rejoin import VoterRecovery
 from respkv.raft.validation import check
 from tests.support.raft_world import SEGMENT_BYTES, World, WorldNode
 
@@ -21,38 +21,38 @@ class ForgetfulNode(WorldNode):
 
     def start(self) -> None:
         if not hasattr(self, "repairs"):
-            self.standing = Standing.NEW  # the voter status in the journal, cached while the node is down
+            self.voter_status = VoterStatus.NEW  # the voter status in the journal, cached while the node is down
             self.repairs = 0
         if not self.path.exists():
-            self._open_journal(Standing.STRANGER if self.saved else Standing.NEW).close()
+            self._open_journal(VoterStatus.STRANGER if self.saved else VoterStatus.NEW).close()
         elif not self.saved:
             self._find_gap()
         super().start()
         others = [name for name in self.world.names if name != self.name]
-        self.membership = Membership(
+        self.voter_recovery = VoterRecovery(
             self.group, others, Identity(self.path, self.disk), send=self.send, repaired=self._repaired
         )
         connected = self.group.connected
 
         def connected_and_introduced(name: str) -> None:
             connected(name)
-            self.membership.introduce(name)
+            self.voter_recovery.introduce(name)
 
         self.group.connected = connected_and_introduced  # type: ignore[method-assign]
 
     def _find_gap(self) -> None:
         """Handles missing data like a real node: gives up the vote if the journal cannot rebuild the data."""
-        journal = self._open_journal(Standing.NEW)
+        journal = self._open_journal(VoterStatus.NEW)
         shard_log = journal.logs[0]
         if shard_log.base_index > 1:
             shard_log.lose()
-            if shard_log.standing is Standing.VOTER:
-                shard_log.stand(Standing.LEARNER)
-        self.standing = shard_log.standing
+            if shard_log.voter_status is VoterStatus.VOTER:
+                shard_log.set_voter_status(VoterStatus.LEARNER)
+        self.voter_status = shard_log.voter_status
         journal.close()
 
-    def _open_journal(self, standing: Standing) -> Journal:
-        return Journal.open(self.path, [0], segment_bytes=SEGMENT_BYTES, disk=self.disk, standing_if_new=standing)
+    def _open_journal(self, voter_status: VoterStatus) -> Journal:
+        return Journal.open(self.path, [0], segment_bytes=SEGMENT_BYTES, disk=self.disk, status_if_new=voter_status)
 
     def _repaired(self) -> None:
         self.repairs += 1
@@ -63,20 +63,20 @@ class ForgetfulNode(WorldNode):
 
     def receive(self, peer: str, message: Any) -> None:
         if message[0] >= INTRODUCE:
-            self.membership.receive(peer, check(message))
+            self.voter_recovery.receive(peer, check(message))
             self.wake()
         else:
             super().receive(peer, message)
 
     def _tick(self, life: int) -> None:
         if life == self.life and not self.stands:
-            self.membership.tick()
+            self.voter_recovery.tick()
         super()._tick(life)
 
     def crash(self) -> None:
         super().crash()
-        journal = self._open_journal(Standing.NEW)
-        self.standing = journal.logs[0].standing
+        journal = self._open_journal(VoterStatus.NEW)
+        self.voter_status = journal.logs[0].voter_status
         journal.close()
 
     def lose(self, what: str) -> None:
@@ -85,7 +85,7 @@ class ForgetfulNode(WorldNode):
             self.history.clear()
             self.saved, self.synced = [], 0
             self.group.start_over()
-            self.membership.lost()
+            self.voter_recovery.lost()
             return
         if what in {"data", "both"}:
             self.saved, self.synced = [], 0
@@ -93,12 +93,12 @@ class ForgetfulNode(WorldNode):
             self._find_gap()
         else:
             shutil.rmtree(self.path, ignore_errors=True)
-            self.standing = Standing.STRANGER
+            self.voter_status = VoterStatus.STRANGER
 
     @property
     def impaired(self) -> bool:
         if not self.up:
-            return self.standing is not Standing.VOTER
+            return self.voter_status is not VoterStatus.VOTER
         return not (self.group.votes and self.group.log.state_durable)  # until then, a crash would revoke its vote
 
 
@@ -156,7 +156,7 @@ class Trouble:
         if sum(other.impaired for other in nodes if other is not node) >= (len(nodes) - 1) // 2:
             return
         what = self.rng.choice(LOSSES)
-        if what == "running" and (not node.up or node.group.log.standing > Standing.LEARNER):
+        if what == "running" and (not node.up or node.group.log.voter_status > VoterStatus.LEARNER):
             return
         if what != "running" and node.up:
             node.crash()

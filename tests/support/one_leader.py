@@ -13,7 +13,7 @@ import respkv.commands  # noqa: F401  (fills the table)
 from respkv.cluster.slots import slot_of
 from respkv.keyspace.digest import Digest, digest
 from respkv.keyspace.system import LAYOUT
-from respkv.keyspace.values import InDoubt
+from respkv.keyspace.values import ReadNeedsLog
 from respkv.shard.protocol.entry import columns_of, decode_entry, encode_entry, is_entry, written
 from respkv.shard.protocol.runs import Ops, Puts
 from respkv.shard.protocol.transaction import WATCH_OP, Watched, exec_args
@@ -73,7 +73,7 @@ class Leader:
         """Reads locally, or through the log if a local read cannot decide the result."""
         try:
             return self.machine.read(args)
-        except InDoubt:
+        except ReadNeedsLog:
             return self.apply(Ops([args]))[0]
 
     def watch(self, *keys: bytes) -> list[Watched]:

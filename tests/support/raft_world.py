@@ -31,14 +31,14 @@ from respkv.raft.journal import Journal
 from respkv.raft.messages import APPEND, SNAPSHOT_ACK
 from respkv.raft.validation import check
 from respkv.reply import RespError
-from respkv.shard.handle import Proposer
+from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.batcher import Caller
 from respkv.shard.protocol.entry import columns_of, decode_entry
 from respkv.shard.protocol.large_values import Slices, values_of
 from respkv.shard.protocol.operations import REFUSED_OP
-from respkv.shard.protocol.runs import LongPut, Puts
+from respkv.shard.protocol.runs import LargePut, Puts
 from respkv.shard.protocol.transaction import EXEC_OP, transaction_of
-from respkv.shard.state.wait_queues import Lines
+from respkv.shard.state.wait_queues import WaitQueues
 from respkv.shard.state.watches import Watches
 from respkv.storage.batch import Columns
 from respkv.storage.cache import ReadCache
@@ -95,7 +95,7 @@ class Recorder:
         self.db = SimpleNamespace()
         self.suspender = Suspender()
         self.watches = Watches()
-        self.wait_queues = Lines(0)
+        self.wait_queues = WaitQueues(0)
         self.cache = ReadCache(0)
         self.history = history
         self.ops: list[bytes] = []
@@ -116,7 +116,7 @@ class Recorder:
         for run in runs:
             if isinstance(run, Puts):
                 written += [(key, _record(key)) for key in run.keys]
-            elif isinstance(run, LongPut):
+            elif isinstance(run, LargePut):
                 written.append((run.key, LongRecord(run.key, next(values))))
             else:
                 for args in run.commands:
@@ -240,7 +240,7 @@ class WorldNode:
         self.history = list(self.saved)
         self.synced = len(self.saved)
         self.machine = Recorder(self.history if world.proposers else [])
-        self.proposer: Proposer | None = None
+        self.proposer: ShardHandle | None = None
         self.paused_until = 0.0
         self.stands = False
         self.kept: list[Callable[[], None]] = []
@@ -267,7 +267,7 @@ class WorldNode:
         )
         self.group._SyncObj__otherNodes = SortedNodes(self.group._SyncObj__otherNodes)
         if world.proposers:
-            self.proposer = Proposer(
+            self.proposer = ShardHandle(
                 Shard(0, (), tuple(world.names)),
                 self.name,
                 self.group,
@@ -384,7 +384,7 @@ class WorldNode:
                 self.disk.sync(descriptor)
             for shard_log in self.journal.sync_done(sequence):
                 assert shard_log is self.group.log
-                self.group.durable_moved()
+                self.group.durable_advanced()
 
         self.world.after(self.world.sync_delay(), done)
 

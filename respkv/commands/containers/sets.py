@@ -14,7 +14,7 @@ from respkv.commands.core.table import KeySpec, command, counted_keys
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import SET
-from respkv.keyspace.suspension import in_pieces
+from respkv.keyspace.suspension import in_chunks
 from respkv.reply import OrderedSet, Reply
 
 # --- one set ---
@@ -240,7 +240,7 @@ def _intersection(db: Db, keys: list[bytes]) -> Iterable[bytes]:
     if len(found) < len(keys):
         return
     smallest, *others = sorted(found, key=len)
-    for members in in_pieces(smallest.fields(), db.suspender.check):
+    for members in in_chunks(smallest.fields(), db.suspender.check):
         for value in others:
             members = list(filter(value.__contains__, members))
         yield from members

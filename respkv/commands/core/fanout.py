@@ -24,11 +24,11 @@ SLOTS: Final = 16384
 _SCAN_COUNT: Final = 10
 
 
-class Spread:
+class FanOut:
     """A fan-out strategy. The base class sends the same command to every shard and returns the first reply."""
 
     is_write = False
-    walks = False
+    iterates_keyspace = False
     """Whether the command iterates over the keyspace. If its reply is delayed, the client's next command waits too."""
 
     def split(
@@ -74,7 +74,7 @@ def _by_shard(
     return list(found.items())
 
 
-class _Keys(Spread):
+class _Keys(FanOut):
     """The strategy for commands whose arguments are all keys (DEL, EXISTS). It sums the counts of the parts."""
 
     def __init__(self, is_write: bool) -> None:
@@ -102,7 +102,7 @@ class _Mget(_Keys):
         return [values[key] for key in args[1:]]
 
 
-class _Mset(Spread):
+class _Mset(FanOut):
     """The strategy for MSET, which splits key-value pairs."""
 
     is_write = True
@@ -116,23 +116,23 @@ class _Mset(Spread):
         return _by_shard(args[1::2], rows, args[0], slot_of, shard_of_slot)
 
 
-class _Sum(Spread):
+class _Sum(FanOut):
     """The strategy for DBSIZE, which sums the replies of all shards."""
 
     def join(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
         return sum(map(int, replies))
 
 
-class _Concat(Spread):
+class _Concat(FanOut):
     """The strategy for KEYS, which concatenates the replies of all shards."""
 
-    walks = True
+    iterates_keyspace = True
 
     def join(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
         return [key for reply in replies for key in reply]
 
 
-class _Flush(Spread):
+class _Flush(FanOut):
     """The strategy for writes to all shards that return OK, such as FLUSHALL."""
 
     is_write = True
@@ -141,7 +141,7 @@ class _Flush(Spread):
         return OK
 
 
-class _RandomKey(Spread):
+class _RandomKey(FanOut):
     """The strategy for RANDOMKEY: each shard returns a key and its size, and one key is chosen, weighted by size.
 
     Every key is thus equally likely while the sizes are stable, and an empty shard is never chosen.
@@ -165,14 +165,14 @@ class _RandomKey(Spread):
         return bytes(self.rng.choices(keys, weights)[0])
 
 
-class _Scan(Spread):
+class _Scan(FanOut):
     """The strategy for SCAN. The cursor is a slot number, and the slots of the shards are interleaved.
 
     Every shard scans its share of COUNT from the same cursor. The next cursor is the smallest one returned. Keys beyond
     it are dropped, and the next call returns them.
     """
 
-    walks = True
+    iterates_keyspace = True
 
     def split(
         self, args: list[bytes], slot_of: SlotOf, shard_of_slot: Sequence[int], shards: Sequence[int]
@@ -208,14 +208,14 @@ class _Scan(Spread):
         return [b"%d" % (end % SLOTS), found]
 
 
-class _InAll(Spread):
+class _InAll(FanOut):
     """The strategy for SCRIPT EXISTS. A script exists if every shard has it, so that EVALSHA works with any key."""
 
     def join(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
         return [min(found) for found in zip(*replies, strict=True)]
 
 
-class _OneSucceeds(Spread):
+class _OneSucceeds(FanOut):
     """A strategy that returns an error only if every shard does."""
 
     def merge(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Reply], slot_of: SlotOf) -> Reply:
@@ -223,7 +223,7 @@ class _OneSucceeds(Spread):
         return done[0] if done else max(replies, key=lambda reply: not str(reply).startswith("NOTBUSY"))
 
 
-class _FunctionStats(Spread):
+class _FunctionStats(FanOut):
     """The strategy for FUNCTION STATS.
 
     All shards have the same functions, so it prefers one that is running a script.
@@ -240,7 +240,7 @@ COUNT_WRITE: Final = _Keys(is_write=True)
 DBSIZE: Final = _Sum()
 KEYS: Final = _Concat()
 FLUSH: Final = _Flush()
-EVERYWHERE: Final = Spread()
+EVERYWHERE: Final = FanOut()
 IN_ALL: Final = _InAll()
 RANDOMKEY: Final = _RandomKey()
 SCAN: Final = _Scan()

@@ -18,7 +18,7 @@ from enum import IntEnum
 from typing import Any, Final, Literal, TypeVar
 
 from respkv import errors
-from respkv.commands.core.fanout import Spread
+from respkv.commands.core.fanout import FanOut
 
 Fn = TypeVar("Fn", bound=Callable[..., Any])
 Kind = Literal["data", "server"]
@@ -144,7 +144,7 @@ class Spec:
     categories: frozenset[str]
     tips: tuple[str, ...]
     keys_of: Callable[[Sequence[bytes]], list[bytes]] | None
-    spread: Spread | None
+    spread: FanOut | None
     is_write: bool
     is_readonly: bool
     growth: Growth
@@ -182,7 +182,7 @@ def command(
     categories: str = "",
     group_category: bool = True,
     tips: str = "",
-    spread: Spread | None = None,
+    spread: FanOut | None = None,
     syntax: str = "",
     history: tuple[str, ...] = (),
     deprecated: str = "",

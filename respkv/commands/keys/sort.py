@@ -18,7 +18,7 @@ from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.db import Db
-from respkv.keyspace.suspension import in_pieces, mapped_in_pieces, sorted_in_pieces
+from respkv.keyspace.suspension import in_chunks, map_in_chunks, sorted_in_chunks
 from respkv.keyspace.system import RESERVED
 from respkv.keyspace.values import KEY_BYTES_MAX
 from respkv.reply import Reply, RespError
@@ -48,7 +48,7 @@ def _options(args: Sequence[bytes], *, may_store: bool) -> Iterator[tuple[bytes,
         at += 1 + count
 
 
-def reaching_option(command_name: str, args: Sequence[bytes]) -> str | None:
+def indirect_key_option(command_name: str, args: Sequence[bytes]) -> str | None:
     """Returns the first option, BY or GET, that makes SORT read keys that are not among its arguments.
 
     Returns None if there is none, if an earlier option is invalid, or if the command is not SORT or SORT_RO.
@@ -131,14 +131,14 @@ def _elements(db: Db, key: bytes, order: _Order) -> list[bytes]:
         def weight_of(index: int) -> tuple[bool, bytes | None]:
             return weights[index] is not None, weights[index]
 
-    indexes = sorted_in_pieces(range(length), db.pages.check, weight_of, descends=order.descends)
-    return mapped_in_pieces(elements.__getitem__, indexes[start:stop], db.pages.check)
+    indexes = sorted_in_chunks(range(length), db.pages.check, weight_of, descends=order.descends)
+    return map_in_chunks(elements.__getitem__, indexes[start:stop], db.pages.check)
 
 
 def _numbers(db: Db, texts: Sequence[bytes | None]) -> list[float]:
     """Parses sort weights as strtod(3) does, up to a NUL. A missing or empty weight is 0. Raises RespError."""
     try:
-        return mapped_in_pieces(_number, texts, db.pages.check)
+        return map_in_chunks(_number, texts, db.pages.check)
     except RespError:
         raise errors.generic("One or more scores can't be converted into double") from None
 
@@ -166,7 +166,7 @@ def _look_up(db: Db, pattern: bytes, elements: Sequence[bytes], meter: Meter) ->
     if not star or len(before) + len(after) > KEY_BYTES_MAX:
         return meter.collect([None] * len(elements))
     found: list[bytes | None] = []
-    for piece in in_pieces(elements, db.pages.check):
+    for piece in in_chunks(elements, db.pages.check):
         found += meter.collect(_value(db, b"%b%b%b" % (before, element, after), field) for element in piece)
     return found
 

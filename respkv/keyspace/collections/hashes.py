@@ -9,7 +9,7 @@ from respkv.fileio.checksum import crc32
 from respkv.keyspace.collections.pages import Fields, earliest
 from respkv.keyspace.collections.tree import Node, Root, count_items
 from respkv.keyspace.collections.values import Mapping
-from respkv.keyspace.values import HASH, InDoubt
+from respkv.keyspace.values import HASH, ReadNeedsLog
 from respkv.reply_limit import Meter
 
 _PAGE_COST: Final = 50  # visiting and writing a page costs as much as examining this many fields
@@ -27,13 +27,13 @@ class HashValue(Mapping):
         return page
 
     def get(self, field: bytes) -> bytes | None:
-        """The value of `field`; None if it is absent. Outside a write transaction, raises `InDoubt` for an expired
+        """The value of `field`; None if it is absent. Outside a write transaction, raises `ReadNeedsLog` for an expired
         field."""
         page = self._page(field)
         value: bytes | None = page.data.get(field)
         if page.expiries and self._has_expired(page.expiries, field):
             if self._db.batch is None:
-                raise InDoubt
+                raise ReadNeedsLog
             return None
         return value
 

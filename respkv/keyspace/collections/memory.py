@@ -22,7 +22,7 @@ from respkv.keyspace.collections.rows import Rows, StreamRoot
 from respkv.keyspace.collections.tree import Node, Root, count_items, items_in
 from respkv.keyspace.suspension import Check
 from respkv.keyspace.system import FAMILY_BYTES, TYPE, part_key, timer_key
-from respkv.keyspace.values import HASH, LIST, PARTED, SET, SORTED_SET, STREAM, InDoubt
+from respkv.keyspace.values import HASH, LIST, PARTED, SET, SORTED_SET, STREAM, ReadNeedsLog
 from respkv.storage.batch import GONE, Batch, is_expiry
 from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged
@@ -202,7 +202,7 @@ class Pages:
         if stamp is None:
             return None
         if key in self._open:
-            raise InDoubt
+            raise ReadNeedsLog
         root = self._newer.get(key)
         if root is None and self._older:
             root = self._promote(key)

@@ -26,7 +26,7 @@ from typing import Any, ClassVar, Final, Self, TypeVar
 import msgspec
 
 from respkv.fileio.checksum import crc32
-from respkv.keyspace.suspension import Check, in_pieces, sorted_in_pieces
+from respkv.keyspace.suspension import Check, in_chunks, sorted_in_chunks
 from respkv.keyspace.values import HASH, SET
 from respkv.storage.delta import EXPIRY_MAX, flagged
 from respkv.storage.record import Record
@@ -349,11 +349,11 @@ class Fields(Page):
 
     def pieces(self, count: int, check: Check) -> list[tuple[Bound, Fields]]:
         """Splits the page by dividing the range of its fields' checksums into `count` equal ranges."""
-        checksums = [checksum for fields in in_pieces(self.data, check) for checksum in map(crc32, fields)]
+        checksums = [checksum for fields in in_chunks(self.data, check) for checksum in map(crc32, fields)]
         least = min(checksums)
         width = max(checksums) - least + 1
         parts: list[dict[bytes, Any]] = [{} for _ in range(count)]
-        for rows in in_pieces(zip(checksums, self.data.items(), strict=True), check):
+        for rows in in_chunks(zip(checksums, self.data.items(), strict=True), check):
             for checksum, (field, value) in rows:
                 parts[(checksum - least) * count // width][field] = value
         bounds = [least - (-number * width // count) for number in range(count)]
@@ -374,7 +374,7 @@ class Fields(Page):
     def ranked(self, check: Check = lambda: None) -> Ranks:
         """The score order of a small sorted set. `SortedSetValue` keeps it up to date."""
         if self.order is None:
-            rows = sorted_in_pieces(list(zip(self.data.values(), self.data, strict=True)), check)
+            rows = sorted_in_chunks(list(zip(self.data.values(), self.data, strict=True)), check)
             scores = array("d", [score for score, _ in rows])
             self.order = Ranks(self.type, b"", scores, [member for _, member in rows])
         return self.order

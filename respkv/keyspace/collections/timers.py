@@ -3,7 +3,7 @@
 No reader ever sees an expired field. A hash knows a time at or before its first field expiry (`Page.due_ms`). After
 that time, the hash cannot be read as a whole until its expired fields are removed, which needs a log entry. A command
 that names its fields (`Db.collection` with `whole=False`) treats an expired field as absent. Outside a write
-transaction it raises `InDoubt` for such a field, because no entry would tell the next leader of the expiry.
+transaction it raises `ReadNeedsLog` for such a field, because no entry would tell the next leader of the expiry.
 
 Fields that are never read are removed by active expiry, like keys. Each hash with field expiries has a *timer*: a
 hidden record that expires at `due_ms` (`respkv.keyspace.system`). A timer that is out of date, because its hash was
@@ -21,7 +21,7 @@ from respkv.keyspace.collections.values import CollectionOwner
 from respkv.keyspace.events import GENERIC
 from respkv.keyspace.events import HASH as HASH_EVENT
 from respkv.keyspace.system import TYPE, timer_key
-from respkv.keyspace.values import HASH, InDoubt
+from respkv.keyspace.values import HASH, ReadNeedsLog
 from respkv.storage.batch import GONE
 from respkv.storage.record import Record
 
@@ -36,7 +36,7 @@ def without_expired(db: CollectionOwner, key: bytes, root: Page) -> Page | None:
         InDoubt: no write transaction is open.
     """
     if db.batch is None:
-        raise InDoubt
+        raise ReadNeedsLog
     value = HashValue(db, key, root)
     _remove(db, value, sys.maxsize)
     return value.root if len(value) else None

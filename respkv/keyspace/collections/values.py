@@ -17,7 +17,7 @@ from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.collections.memory import Pages
 from respkv.keyspace.collections.pages import Bound, Fields, Page
 from respkv.keyspace.collections.tree import Node, Path, Root, count_items
-from respkv.keyspace.suspension import in_pieces
+from respkv.keyspace.suspension import in_chunks
 from respkv.keyspace.values import PARTED
 from respkv.reply_limit import Meter
 from respkv.storage.batch import Batch
@@ -260,7 +260,7 @@ class Mapping(Collection):
         if isinstance(self.root, Root) and count * 8 < len(self):
             return [meter.add(self.pick(rng)) for _ in range(count)]
         fields, found = list(self.fields()), []
-        for piece in in_pieces(range(count), self._db.pages.check):
+        for piece in in_chunks(range(count), self._db.pages.check):
             picked = rng.choices(fields, k=len(piece))
             meter.add_strings(picked)
             found += picked

@@ -112,7 +112,7 @@ class Access:
 
     def record_of(self, users: Users) -> bytes:
         """What the record of `users` is to hold: all of them but a `default` that nobody has changed."""
-        return users.except_for(self._own_default).to_text()
+        return users.without_user(self._own_default).to_text()
 
     def know(self) -> None:
         """Whatever record there is has come: from now on users are let in."""
@@ -220,7 +220,7 @@ class Access:
         denial = None if user.everything else user.check(spec, args)
         if denial is not None:
             self._note(connection, denial, MULTI, spec.name, _object(denial, spec, args), user.name)
-            raise errors.no_permission_any_more(_REASONS[denial.reason])
+            raise errors.permission_revoked(_REASONS[denial.reason])
 
     def denial_in_script(self, name: bytes, spec: Spec, args: Sequence[bytes]) -> RespError | None:
         """Why the script of a user may not run this command, if so; that is written down."""

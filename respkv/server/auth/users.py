@@ -38,11 +38,11 @@ from respkv.fileio.checksum import crc32
 from respkv.fileio.disk import Disk, replace_file
 from respkv.keyspace.system import NONE, USERS, SystemRecord, pack, unpack
 from respkv.net.schema import Count, Shape, require
-from respkv.raft.log import Standing
+from respkv.raft.log import VoterStatus
 from respkv.reply import Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.clients.batches import InternalBatch
-from respkv.shard.handle import Proposer
+from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.operations import system_op
 from respkv.storage.record import CRC_RESIDUE
 from respkv.system.threads import Worker
@@ -80,7 +80,7 @@ class SharedUsers:
     """This node's part in it. `replica` is that of shard 0 if this node holds one."""
 
     def __init__(
-        self, access: Access, proposer: Proposer, replica: Replica | None, peers: Peers, file: Path, worker: Worker,
+        self, access: Access, proposer: ShardHandle, replica: Replica | None, peers: Peers, file: Path, worker: Worker,
         disk: Disk,
     ) -> None:  # fmt: skip
         self._access = access
@@ -127,7 +127,7 @@ class SharedUsers:
         know it."""
         replica = self._replica
         return replica is not None and (
-            self._access.record.version > 0 or replica.membership.standing is Standing.VOTER
+            self._access.record.version > 0 or replica.voter_recovery.voter_status is VoterStatus.VOTER
         )
 
     def _know(self) -> None:

@@ -12,7 +12,7 @@ from itertools import islice, takewhile
 from typing import Any, cast
 
 from respkv.commands.core.table import COMMANDS
-from respkv.reply import LongBulk, Reply, RespError
+from respkv.reply import LargeBulk, Reply, RespError
 from respkv.reply_limit import SCALARS, backlog_full, is_large, overflows, size_of
 from respkv.resp.encoder import OK, encode, encode_collection, parts_of
 from respkv.server.clients.connection import Connection
@@ -49,7 +49,7 @@ class PipelineBatch(QueuedReplies):
     @property
     def reply_bytes(self) -> int:
         replies: list[Any] = self.replies
-        return sum(reply.value_bytes if type(reply) is LongBulk else len(reply) for reply in replies)
+        return sum(reply.value_bytes if type(reply) is LargeBulk else len(reply) for reply in replies)
 
     def put(self, token: int, value: Reply) -> None:
         size = 0 if type(value) in SCALARS else size_of(value)
@@ -59,7 +59,7 @@ class PipelineBatch(QueuedReplies):
         if type(value) is RespError:
             self.connection.executor.count_error(self.commands[token], value)
         # A large value stays unencoded until it is written, which avoids a copy.
-        self.replies[token] = cast("bytes", value) if type(value) is LongBulk else encode(value, self.protocol)
+        self.replies[token] = cast("bytes", value) if type(value) is LargeBulk else encode(value, self.protocol)
         if large:
             self._write_ready()
 
@@ -100,7 +100,7 @@ class PipelineBatch(QueuedReplies):
         replies = self.replies
         try:
             return b"".join(replies)
-        except TypeError:  # a `LongBulk` cannot be joined
+        except TypeError:  # a `LargeBulk` cannot be joined
             return list(parts_of(replies))
 
 
@@ -134,7 +134,9 @@ class CrossClientBatch(QueuedReplies):
     def put(self, token: int, value: Reply) -> None:
         if type(value) is RespError:
             self.connections[token].executor.count_error(self.commands[token], value)
-        self.replies[token] = cast("bytes", value) if type(value) is LongBulk else encode(value, self._protocols[token])
+        self.replies[token] = (
+            cast("bytes", value) if type(value) is LargeBulk else encode(value, self._protocols[token])
+        )
 
     def prepared(self, token: int, value: Reply, check: Callable[[], None]) -> Reply:
         return encode_collection(value, self._protocols[token], check)

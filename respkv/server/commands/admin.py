@@ -97,7 +97,7 @@ def failover(call: Call) -> Reply:
             raise errors.generic("FAILOVER target HOST and PORT is not a replica.")
     for replica in server.replicas:
         if replica.group.leader:
-            replica.hand_over(chosen)
+            replica.transfer_leadership(chosen)
     return OK
 
 

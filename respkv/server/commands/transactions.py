@@ -19,7 +19,7 @@ from respkv.server.dispatch.execution import Execution, MultiStepCall
 from respkv.server.dispatch.plan import Plan
 from respkv.server.dispatch.shards import check_admission, has_writes_in_flight
 from respkv.server.session.transaction import Transaction
-from respkv.shard.handle import Proposer
+from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.transaction import WATCH_OP, Watched
 
 WATCHED_MAX: Final = 16_384
@@ -139,11 +139,11 @@ def watch(call: Call) -> Reply | Later:
     return Watching(call, _batch(call), stored).start()
 
 
-def _by_shard(call: Call, keys: Sequence[bytes]) -> dict[Proposer, list[bytes]]:
+def _by_shard(call: Call, keys: Sequence[bytes]) -> dict[ShardHandle, list[bytes]]:
     """Raises CROSSSLOT and MOVED, in the cluster view."""
     if call.session.cluster_view and keys:
         return {call.server.router.owning_shard(call.session, keys): list(keys)}
-    found: dict[Proposer, list[bytes]] = {}
+    found: dict[ShardHandle, list[bytes]] = {}
     for key in keys:
         found.setdefault(call.server.router.owning_shard(call.session, [key]), []).append(key)
     return found
@@ -152,7 +152,7 @@ def _by_shard(call: Call, keys: Sequence[bytes]) -> dict[Proposer, list[bytes]]:
 class Watching(MultiStepCall):
     """One WATCH: asks each shard's leader what its keys, as they are stored, are now."""
 
-    def __init__(self, call: Call, batch: PipelineBatch, keys: dict[Proposer, list[bytes]]) -> None:
+    def __init__(self, call: Call, batch: PipelineBatch, keys: dict[ShardHandle, list[bytes]]) -> None:
         super().__init__(call, batch)
         self._keys = keys
         self._results: list[Any] = [None] * len(keys)

@@ -31,7 +31,7 @@ from respkv.server.limits.fairness import FOREVER
 from respkv.server.metrics.timekeeper import COSTLY_S, Timekeeper
 from respkv.server.routing import SlotRouter
 from respkv.server.session.session import Session
-from respkv.shard.handle import Proposer
+from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.large_values import LONG_BYTES
 from respkv.storage.errors import Damaged
 
@@ -119,7 +119,7 @@ class BatchedRoute:
         stored[1::step] = [prefix + key for key in args[1::step]]
         return stored
 
-    def _target(self, session: Session, command: KeyedCommand, args: list[bytes]) -> Proposer | None:
+    def _target(self, session: Session, command: KeyedCommand, args: list[bytes]) -> ShardHandle | None:
         """Returns the shard that takes the command now, or None if the command needs the general route."""
         count, step, router = len(args), command.key_step, self._router
         if not command.args_min <= count <= command.args_max:
@@ -201,7 +201,7 @@ class BatchedRoute:
         return replies
 
     def _get_uncached(
-        self, connection: Connection, args: list[bytes], proposer: Proposer, began_at: float
+        self, connection: Connection, args: list[bytes], proposer: ShardHandle, began_at: float
     ) -> tuple[bytes | Literal[False] | None, float]:
         """Reads the value for a GET from storage and returns it with the time at which the read ended.
 
@@ -299,7 +299,7 @@ class BatchedRoute:
             return False
         if batch.size >= LONG_BYTES and not is_plain:
             return False
-        indexes: dict[Proposer, list[int]] = {}
+        indexes: dict[ShardHandle, list[int]] = {}
         if router.only_proposer is not None:
             indexes[router.only_proposer] = list(range(len(keys)))
         else:
@@ -316,7 +316,7 @@ class BatchedRoute:
         return True
 
     def group_write(
-        self, groups: dict[tuple[Proposer, bool], CrossClientBatch], connection: Connection, args: list[bytes]
+        self, groups: dict[tuple[ShardHandle, bool], CrossClientBatch], connection: Connection, args: list[bytes]
     ) -> bool:
         """Adds an unpipelined write to its group. Returns False if the command needs the general route.
 
@@ -332,7 +332,7 @@ class BatchedRoute:
         groups[group].add(connection, args)
         return True
 
-    def submit_groups(self, groups: dict[tuple[Proposer, bool], CrossClientBatch]) -> None:
+    def submit_groups(self, groups: dict[tuple[ShardHandle, bool], CrossClientBatch]) -> None:
         """Submits the groups that `group_write` has built."""
         for (proposer, is_plain), batch in groups.items():
             count = len(batch.commands)
@@ -343,7 +343,7 @@ class BatchedRoute:
     def _submit(
         self,
         batch: PipelineBatch | CrossClientBatch,
-        proposer: Proposer,
+        proposer: ShardHandle,
         indexes: Sequence[int],
         commands: list[list[bytes]],
         session: Session,

@@ -15,13 +15,13 @@ from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.hooks import for_shard
-from respkv.shard.handle import Proposer
+from respkv.shard.handle import ShardHandle
 
 
 class BlockedCall:
     """Submits one blocking command to its shard, and is the connection's `blocked` command until it is answered."""
 
-    def __init__(self, call: Call, proposer: Proposer, wait: Wait, access: Access) -> None:
+    def __init__(self, call: Call, proposer: ShardHandle, wait: Wait, access: Access) -> None:
         connection, session = call.connection, call.session
         self._call = call
         self._access = access

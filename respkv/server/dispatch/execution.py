@@ -20,7 +20,7 @@ from respkv.server.dispatch.hooks import for_shard
 from respkv.server.dispatch.plan import Plan
 from respkv.server.dispatch.shards import has_writes_in_flight
 from respkv.server.metrics.timekeeper import TRANSACTION, Timekeeper
-from respkv.shard.handle import Proposer
+from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.batcher import Caller, finish
 from respkv.shard.protocol.transaction import exec_args
 
@@ -96,7 +96,7 @@ class Execution(MultiStepCall):
         batch: PipelineBatch,
         plan: Plan,
         size: int,
-        proposers: Sequence[Proposer],
+        proposers: Sequence[ShardHandle],
         timekeeper: Timekeeper,
     ) -> None:
         super().__init__(call, batch, size)

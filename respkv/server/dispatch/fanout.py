@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from respkv.cluster.slots import slot_of
-from respkv.commands.core.fanout import Part, Spread
+from respkv.commands.core.fanout import FanOut, Part
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import Meter
 from respkv.server.clients.connection import Connection
@@ -18,7 +18,7 @@ class FanOutCall(Caller):
 
     __slots__ = ("_call", "_holds", "_log", "_meter", "_parts", "_spread", "_values")
 
-    def __init__(self, call: Call, spread: Spread, parts: list[Part]) -> None:
+    def __init__(self, call: Call, spread: FanOut, parts: list[Part]) -> None:
         super().__init__(call.batch.size // max(1, len(parts)))
         self.proposers = call.batch.proposers
         self.pending = 1  # released by `all_submitted`
@@ -47,7 +47,7 @@ class FanOutCall(Caller):
 
     def all_submitted(self) -> None:
         """Records that every part has been submitted. A keyspace scan holds the client until it is answered."""
-        if self._spread.walks and self.pending > 1:
+        if self._spread.iterates_keyspace and self.pending > 1:
             self._holds = True
             self.client.flow.pause(HELD)
         finish(self)

@@ -19,7 +19,7 @@ from respkv.commands.core.table import COMMANDS, Spec, find, resolve, spec_keys
 from respkv.commands.waiting import wait_of
 from respkv.config.live import Live
 from respkv.keyspace.system import check_keys
-from respkv.keyspace.values import InDoubt
+from respkv.keyspace.values import ReadNeedsLog
 from respkv.raft.group import Clock
 from respkv.reply import QUEUED, Reply, RespError
 from respkv.resp.encoder import encode
@@ -55,7 +55,7 @@ from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request
 from respkv.server.session.session import REPLY_ON, REPLY_SKIP
 from respkv.server.session.transaction import Transaction
-from respkv.shard.handle import Proposer
+from respkv.shard.handle import ShardHandle
 
 log = structlog.get_logger()
 
@@ -247,12 +247,12 @@ class GeneralRoute:
                 assert proposer.machine is not None
                 try:
                     return proposer.machine.read(for_shard(session, args), stale=True)
-                except InDoubt:  # a hash field has expired, and only the leader can remove it
+                except ReadNeedsLog:  # a hash field has expired, and only the leader can remove it
                     return self._run_on(call, proposer)
             router.check_owner(session, slot_of(keys[0]))
         return self._run_on(call, proposer)
 
-    def _run_on(self, call: Call, proposer: Proposer) -> Reply | Later:
+    def _run_on(self, call: Call, proposer: ShardHandle) -> Reply | Later:
         """Executes a command on one shard: through the log, on the local replica, or as a read at the leader."""
         connection, spec, batch, token = call.connection, call.spec, call.batch, call.token
         session = connection.session
@@ -275,7 +275,7 @@ class GeneralRoute:
             return reply
         return LATER
 
-    def _fan_out(self, call: Call, proposers: Sequence[Proposer]) -> Reply | Later:
+    def _fan_out(self, call: Call, proposers: Sequence[ShardHandle]) -> Reply | Later:
         """Splits a command among the given shards and submits the parts."""
         connection, spec, spread = call.connection, call.spec, call.spec.spread
         assert spread is not None
@@ -317,7 +317,7 @@ def _normalize_name(args: list[bytes]) -> None:
         args[0] = args[0].upper()
 
 
-def _serves_stale_reads(proposer: Proposer) -> bool:
+def _serves_stale_reads(proposer: ShardHandle) -> bool:
     """Returns whether the local replica may answer after READONLY: it follows a leader and has a complete state."""
     group = proposer.group
     return group is not None and group.votes and not group.leader and group.leader_id is not None

@@ -52,7 +52,7 @@ class Hooks:
 
     def _declares_no_writes(self, args: Sequence[bytes]) -> bool | None:
         """Returns whether the command runs a script with the `no-writes` flag, or None if the script is unknown."""
-        return bool(self._replicas) and self._replicas[0].machine.scripts.says_that_it_reads(args)
+        return bool(self._replicas) and self._replicas[0].machine.scripts.declares_no_writes(args)
 
     def track_keys(self, session: Session, request: Request) -> None:
         """Registers the keys of a read for invalidation. Must be called before the read is sent to its shard."""

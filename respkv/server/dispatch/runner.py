@@ -15,7 +15,7 @@ from respkv.commands.core.table import find
 from respkv.raft.group import Clock
 from respkv.reply import RespError
 from respkv.resp.encoder import encode_commands
-from respkv.resp.lone import lone_command
+from respkv.resp.lone import single_command
 from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
 from respkv.server.clients.connection import SMALL_READ_BYTES, Connection
 from respkv.server.clients.flow_control import BUSY, HELD, WRITE_BLOCKED, YIELDED
@@ -25,7 +25,7 @@ from respkv.server.dispatch.batched import BatchedRoute
 from respkv.server.dispatch.general import GeneralRoute, may_block
 from respkv.server.limits.fairness import FOREVER, Shares
 from respkv.server.metrics.timekeeper import Timekeeper
-from respkv.shard.handle import Proposer
+from respkv.shard.handle import ShardHandle
 
 SEGMENT_COMMANDS: Final = 512
 SEGMENTS_IN_FLIGHT_MAX: Final = 2  # per client
@@ -91,7 +91,7 @@ class CommandRunner:
                 chunk, connection.chunk = connection.chunk, b""
                 is_idle = connection.batchable and not (connection.flow.reasons or connection.reply_queue)
                 is_idle = is_idle and connection.parser.at_boundary
-                args = lone_command(chunk) if is_idle else None
+                args = single_command(chunk) if is_idle else None
                 if args is None:
                     try:
                         parsed = connection.parse(chunk)
@@ -132,7 +132,7 @@ class CommandRunner:
     def _run_unpipelined(self, connections: list[Connection], commands: list[list[bytes]], now: float) -> None:
         """Executes one command for each of several clients that have nothing else in flight."""
         batched, writer, handled = self._batched, self._writer, len(commands)
-        groups: dict[tuple[Proposer, bool], CrossClientBatch] = {}
+        groups: dict[tuple[ShardHandle, bool], CrossClientBatch] = {}
         replies = batched.read(connections, commands, now, FOREVER, in_order=False)
         for connection, args, reply in zip(connections, commands, replies, strict=True):
             if reply is not None:

@@ -13,7 +13,7 @@ from respkv import errors
 from respkv.acl.user import User
 from respkv.commands.core.args import database, integer_else
 from respkv.commands.core.table import Spec
-from respkv.commands.keys.sort import reaching_option
+from respkv.commands.keys.sort import indirect_key_option
 from respkv.config import Config
 from respkv.reply import RespError
 from respkv.server.routing import SlotRouter
@@ -69,7 +69,7 @@ def sort_pattern_error(user: User | None, spec: Spec, args: Sequence[bytes], *, 
     The derived keys may be on any shard and are not checked against ACL key patterns. They therefore require an
     unsharded keyspace and a user who may read every key. A `user` of None is unrestricted.
     """
-    option = reaching_option(spec.name, args)
+    option = indirect_key_option(spec.name, args)
     if option is None:
         return None
     if is_sharded:

@@ -13,7 +13,7 @@ from respkv.reply import Reply, RespError
 from respkv.server.dispatch.call import Call, CommandContext, run_handler
 from respkv.server.dispatch.scope import sort_pattern_error
 from respkv.server.session.session import Session
-from respkv.shard.pipeline.batcher import Nobody
+from respkv.shard.pipeline.batcher import DiscardingCaller
 
 _INFORMATIONAL: Final = frozenset((
     "info", "lastsave", "lolwut",
@@ -54,10 +54,10 @@ class ScriptBridge:
     def has_one_database(self) -> bool:
         return self._context.config.config.cluster_databases == 1
 
-    def tell_shards(self, body: bytes) -> None:
+    def load_on_other_shards(self, body: bytes) -> None:
         for shard, proposer in enumerate(self._router.proposers):
             if shard != self._shard and proposer.refusal is None:
-                proposer.write(Nobody(), 0, [b"SCRIPT", b"LOAD", body])
+                proposer.write(DiscardingCaller(), 0, [b"SCRIPT", b"LOAD", body])
 
     def run(self, spec: Spec, args: list[bytes], when_applied: Callable[[Callable[[], None]], None]) -> Reply:
         context = self._context
@@ -69,7 +69,9 @@ class ScriptBridge:
             raise errors.generic("This Redis command is not allowed from script")
         session = Session(cluster_view=False, user=context.access.newcomer(), authenticated=True)
         connection = cast("Any", SimpleNamespace(session=session, is_local=False))  # all that these handlers use
-        return cast("Reply", run_handler(Call(spec, args, context, connection, Nobody(), 0, in_transaction=True)))
+        return cast(
+            "Reply", run_handler(Call(spec, args, context, connection, DiscardingCaller(), 0, in_transaction=True))
+        )
 
     def called(self, spec: Spec, args: list[bytes], database: int, seconds: float) -> None:
         self._timekeeper.called(spec, args, seconds)

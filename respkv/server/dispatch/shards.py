@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from respkv.commands.core.table import Spec
-from respkv.keyspace.values import InDoubt
+from respkv.keyspace.values import ReadNeedsLog
 from respkv.reply import Reply, RespError
 from respkv.server.clients.connection import Connection
-from respkv.shard.handle import Proposer
+from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.batcher import Caller
 from respkv.storage.engine import LongRead
 from respkv.storage.errors import Damaged
@@ -30,19 +30,19 @@ class LargeValue:
     reader: LongRead
 
 
-def admits(proposer: Proposer, spec: Spec) -> bool:
+def admits(proposer: ShardHandle, spec: Spec) -> bool:
     """Returns whether admission control currently lets this command write to the shard."""
     refusal = proposer.refusal
     return refusal is None or spec.growth < refusal.least
 
 
-def check_admission(proposer: Proposer, spec: Spec) -> None:
+def check_admission(proposer: ShardHandle, spec: Spec) -> None:
     """Raises the shard's admission error, such as OOM or MISCONF, unless the shard `admits` the command."""
     if proposer.refusal is not None and not admits(proposer, spec):
         raise RespError(proposer.refusal.error.text)
 
 
-def has_writes_in_flight(connection: Connection, batch: Caller, proposer: Proposer) -> bool:
+def has_writes_in_flight(connection: Connection, batch: Caller, proposer: ShardHandle) -> bool:
     """Returns whether the client has unacknowledged writes to the shard, in `batch` or in an earlier batch.
 
     A read must then go through the log after those writes, so that it observes them.
@@ -55,7 +55,7 @@ def has_writes_in_flight(connection: Connection, batch: Caller, proposer: Propos
 
 
 def read_local(
-    proposer: Proposer, spec: Spec, args: list[bytes], keys: Sequence[bytes] | None, now: float
+    proposer: ShardHandle, spec: Spec, args: list[bytes], keys: Sequence[bytes] | None, now: float
 ) -> Reply | LargeValue | NotLocal:
     """Executes a read on this node's replica, provided that it holds the leader lease at `now`.
 
@@ -73,5 +73,5 @@ def read_local(
             return machine.answer(spec, args, keys, now)
         large_value = machine.long_value(args)
         return machine.read(args) if large_value is None else LargeValue(large_value)
-    except (Damaged, InDoubt):
+    except (Damaged, ReadNeedsLog):
         return NOT_LOCAL

@@ -23,7 +23,7 @@ from typing import Any, Final
 from respkv.raft.group import Clock
 from respkv.server.events.peer_messages import CHANGED, PeerMessages
 from respkv.server.events.tracking import Tracking
-from respkv.shard.handle import Proposer
+from respkv.shard.handle import ShardHandle
 
 SILENT_S: Final = 1.5
 READY_S: Final = 0.5
@@ -42,7 +42,7 @@ class Feed:
     """
 
     def __init__(
-        self, node: str, proposers: Sequence[Proposer], peer_messages: PeerMessages, tracking: Tracking
+        self, node: str, proposers: Sequence[ShardHandle], peer_messages: PeerMessages, tracking: Tracking
     ) -> None:
         self.caches = False
         self.watchers: set[str] = set()

@@ -19,7 +19,7 @@ from respkv.keyspace.system import client_key
 from respkv.server.events.changes import Feed
 from respkv.server.events.channels import Channels
 from respkv.server.events.peer_messages import EVENTS, WANTS, PeerMessages
-from respkv.shard.handle import Proposer
+from respkv.shard.handle import ShardHandle
 
 _CLASSES: Final = ~(KEYSPACE | KEYEVENT)
 
@@ -27,7 +27,7 @@ _CLASSES: Final = ~(KEYSPACE | KEYEVENT)
 class ShardObserver(Observer):
     """Observes one shard's replica on this node, for all nodes."""
 
-    def __init__(self, proposer: Proposer, notifier: Notifier, feed: Feed) -> None:
+    def __init__(self, proposer: ShardHandle, notifier: Notifier, feed: Feed) -> None:
         super().__init__()
         self._proposer = proposer
         self._notifier = notifier
@@ -58,7 +58,7 @@ class Notifier:
 
     def __init__(
         self,
-        proposers: Sequence[Proposer],
+        proposers: Sequence[ShardHandle],
         channels: Channels,
         peer_messages: PeerMessages,
         feed: Feed,

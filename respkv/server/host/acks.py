@@ -19,7 +19,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
 from respkv.net.schema import Count, Shape, require
-from respkv.shard.handle import Proposer
+from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.messages import Hint
 
 ACKS_ASK = 30
@@ -54,7 +54,7 @@ SHAPES: Final[dict[int, type[Shape]]] = {ACKS_ASK: Ask, ACKS_TELL: Tell, ACKS_HI
 class Acks:
     """One node's questions and answers. `waiting` counts the clients that wait."""
 
-    def __init__(self, node: str, proposers: Sequence[Proposer], send: Callable[[str, Any], bool]) -> None:
+    def __init__(self, node: str, proposers: Sequence[ShardHandle], send: Callable[[str, Any], bool]) -> None:
         self.waiting = 0
         self._node = node
         self._proposers = proposers

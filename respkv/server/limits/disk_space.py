@@ -24,7 +24,7 @@ from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.config import Live
 from respkv.fileio.disk import Disk
-from respkv.shard.handle import Proposer
+from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.admission import Refusal
 
 log = structlog.get_logger()
@@ -49,7 +49,7 @@ def refusal_at(free_bytes: int, headroom_bytes: int) -> Refusal | None:
 class Headroom:
     """Looks at the disk of one node, and has the proposers of its shards refuse writes."""
 
-    def __init__(self, live: Live, disk: Disk, proposers: Iterable[Proposer]) -> None:
+    def __init__(self, live: Live, disk: Disk, proposers: Iterable[ShardHandle]) -> None:
         self._live = live
         self._disk = disk
         self._proposers = list(proposers)

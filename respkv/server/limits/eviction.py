@@ -37,7 +37,7 @@ from respkv.raft.group import Clock
 from respkv.reply import Reply
 from respkv.server.clients.batches import InternalBatch
 from respkv.server.host.memory import usable_bytes
-from respkv.shard.handle import Proposer
+from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.admission import Refusal
 from respkv.shard.protocol.operations import EVICT_OP
 from respkv.shard.replica.replica import Replica
@@ -75,7 +75,7 @@ class Evictor:
     def __init__(
         self,
         node: str,
-        proposers: Sequence[Proposer],
+        proposers: Sequence[ShardHandle],
         replicas: Sequence[Replica],
         broadcast: Callable[[Any], None],
         note: Callable[[str, float], None],

@@ -17,7 +17,7 @@ from typing import Final, TypeVar
 from respkv.cluster.peers import HANDSHAKES_MAX
 from respkv.config import Config, ConfigError
 from respkv.fileio.disk import Disk
-from respkv.net.listener import ACCEPTS_PER_TURN
+from respkv.net.listener import ACCEPTS_PER_ITERATION
 from respkv.system import platform
 
 DESCRIPTORS_MAX: Final = 1 << 20  # what Linux allows unless told otherwise
@@ -41,7 +41,7 @@ def _needed(config: Config, data_files: int) -> tuple[int, int]:
     nodes = len(config.cluster.nodes)
     ports = len({config.port, config.cluster_port, config.tls_port, config.tls_cluster_port} - {0}) + (nodes > 1)
     renewed = (config.tls_port > 0) + (config.tls_cluster_port > 0) + config.tls_cluster  # there twice for a moment
-    listeners = ACCEPTS_PER_TURN * (ports + renewed) * len(config.bind_addresses)
+    listeners = ACCEPTS_PER_ITERATION * (ports + renewed) * len(config.bind_addresses)
     journal = config.journal_keep_bytes // config.journal_segment_bytes + _SEGMENTS
     files = journal + _SHARD * config.cluster.shards + data_files
     return _PROCESS + SPARES + listeners + nodes + files, (HANDSHAKES_MAX + 2 * data_files if nodes > 1 else 0)

@@ -232,7 +232,7 @@ def stats(server: MetricSources) -> Fields:
         "sync_partial_err": 0,
         "expired_keys": sum(proposer.expired for proposer in server.proposers),
         "expired_stale_perc": f"{_stale_percent(server):.2f}",
-        "expired_time_cap_reached_count": sum(proposer.expiry_cut for proposer in server.proposers),
+        "expired_time_cap_reached_count": sum(proposer.expiry_limit_hits for proposer in server.proposers),
         "expire_cycle_cpu_milliseconds": int(counted.expire_s * 1000),
         "evicted_keys": server.evictor.evicted,
         "evicted_clients": server.client_limits.evicted,

@@ -9,7 +9,7 @@
 | `log_entries`, `log_bytes` | the part of the log that is kept |
 | `keys`, `bytes`, `live_bytes` | of the Bitcask log; expired keys count until they are removed |
 | `pending_bytes` | writes of clients that have no outcome yet |
-| `standing` | voter, learner, stranger, new: see `respkv.raft.rejoin` |
+| `voter_status` | voter, learner, stranger, new: see `respkv.raft.rejoin` |
 | `repairs` | how often this replica began anew since the node was started, because its files were damaged |
 | `lag`, `lag_<node>` | on a leader, entries that the slowest, and each, follower has not acknowledged |
 """
@@ -49,7 +49,7 @@ def _replica_fields(replica: Replica) -> Fields:
         "bytes": engine.file_bytes,
         "live_bytes": engine.live_bytes,
         "pending_bytes": replica.proposer.pending_bytes,
-        "standing": group.log.standing.name.lower(),
+        "standing": group.log.voter_status.name.lower(),
         "repairs": replica.repairs,
     }
     lag = group.lag()

@@ -27,17 +27,17 @@ from respkv.config import Config
 from respkv.raft.clock import NEVER, Clock
 from respkv.reply import Reply, RespError
 from respkv.server.auth.access import Access
-from respkv.shard.handle import Proposer
-from respkv.shard.pipeline.batcher import Nobody
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.batcher import DiscardingCaller
 
 GRACE_TIMEOUTS: Final = 4  # two elections at the longest randomized timeout
 _CLUSTER_DOWN: Final = errors.cluster_down().text.partition(" ")[0]
 
 
-class _LeaderContact(Nobody):
+class _LeaderContact(DiscardingCaller):
     """Tracks when this node last had evidence of one shard's leader. It is the caller of its own probe reads."""
 
-    def __init__(self, shard: Shard, proposer: Proposer, node: str, links: Container[str], timeout_s: float) -> None:
+    def __init__(self, shard: Shard, proposer: ShardHandle, node: str, links: Container[str], timeout_s: float) -> None:
         super().__init__()
         self._shard = shard
         self._proposer = proposer
@@ -106,7 +106,7 @@ class Readiness:
         self,
         config: Config,
         shards: Sequence[Shard],
-        proposers: Sequence[Proposer],
+        proposers: Sequence[ShardHandle],
         links: Container[str],
         access: Access,
     ) -> None:

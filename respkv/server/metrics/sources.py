@@ -19,7 +19,7 @@ from respkv.server.metrics.readiness import Readiness
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.traffic import Traffic
 from respkv.server.routing import SlotRouter
-from respkv.shard.handle import Proposer
+from respkv.shard.handle import ShardHandle
 from respkv.shard.replica.replica import Replica
 
 
@@ -36,7 +36,7 @@ class MetricSources(Protocol):
     journal: Journal
     pause: Pause
     peers: Peers
-    proposers: list[Proposer]
+    proposers: list[ShardHandle]
     readiness: Readiness
     replicas: list[Replica]
     router: SlotRouter

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from respkv.shard.pipeline.blocked import Blocked
-from respkv.shard.pipeline.inflight import Outcomes, Proposal
+from respkv.shard.pipeline.blocked import BlockedClients
+from respkv.shard.pipeline.inflight import InFlightBatches, Proposal
 from respkv.shard.protocol.entry import Entry, columns_of, decode_entry, is_entry
-from respkv.shard.protocol.large_values import LongApply, Offload
+from respkv.shard.protocol.large_values import ChunkedApplier, Offload
 from respkv.shard.protocol.legacy import is_legacy
 from respkv.shard.state import legacy
 from respkv.shard.state.local import LocalState
@@ -15,7 +15,7 @@ from respkv.shard.state.local import LocalState
 DECODED_MAX = 16  # how many entries decoded during validation are cached until they are applied
 
 
-class Applying:
+class Applier:
     """Applies one shard's entries on `node`.
 
     `offload` runs the writes of large entries on another thread, and `fatal` is called if one of them fails.
@@ -25,8 +25,8 @@ class Applying:
         self,
         node: str,
         state: LocalState,
-        outcomes: Outcomes,
-        blocked: Blocked,
+        outcomes: InFlightBatches,
+        blocked: BlockedClients,
         *,
         wake: Callable[[], None],
         offload: Offload,
@@ -37,7 +37,7 @@ class Applying:
         self._outcomes = outcomes
         self._blocked = blocked
         self._wake = wake
-        self._long_apply = LongApply(offload, wake, fatal)
+        self._long_apply = ChunkedApplier(offload, wake, fatal)
         self._term = 0  # of the last applied entry
         self._decoded: dict[int, tuple[bytes, Entry]] = {}
 

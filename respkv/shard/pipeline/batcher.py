@@ -73,7 +73,7 @@ class Caller:
         """Announces that the replies will take at least another second."""
 
 
-class Nobody(Caller):
+class DiscardingCaller(Caller):
     """A caller that discards its replies."""
 
     __slots__ = ()

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from respkv import errors
-from respkv.commands.waiting import gives_back
+from respkv.commands.waiting import undo_pop_command
 from respkv.reply import Reply, RespError
 from respkv.shard.pipeline.batcher import Batcher, Caller
 from respkv.shard.protocol.blocking import UNKNOWN, WAITING, Block, Withdraw
@@ -99,7 +99,7 @@ class _Request(Caller):
             self._on_failure(self._error)
 
 
-class Blocked:
+class BlockedClients:
     """The clients of `node` that are blocked on keys of one shard."""
 
     def __init__(self, shard: int, node: str, batcher: Batcher, state: LocalState, *, send: Send) -> None:
@@ -237,7 +237,7 @@ class Blocked:
         if not blocked.is_abandoned:
             blocked.answer(reply)
             return
-        back = gives_back(command_of(blocked.command)[1], reply)
+        back = undo_pop_command(command_of(blocked.command)[1], reply)
         if back is not None:
             self._restore(wrap_like(blocked.command, back))
 

@@ -15,8 +15,8 @@ from respkv.commands.core.table import Growth
 from respkv.reply import RespError
 from respkv.shard.pipeline.admission import growth_of_runs, reduce
 from respkv.shard.pipeline.batcher import Batcher, ClientBatch
-from respkv.shard.pipeline.inflight import Outcomes
-from respkv.shard.pipeline.leader_hint import Leadership
+from respkv.shard.pipeline.inflight import InFlightBatches
+from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.reads import Reads
 from respkv.shard.protocol.large_values import attach_parts
 from respkv.shard.protocol.messages import (
@@ -42,9 +42,9 @@ class ForwardClient:
         self,
         shard: int,
         batcher: Batcher,
-        outcomes: Outcomes,
+        outcomes: InFlightBatches,
         reads: Reads,
-        leadership: Leadership,
+        leadership: LeaderHint,
         *,
         send: Send,
     ) -> None:

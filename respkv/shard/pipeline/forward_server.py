@@ -11,13 +11,13 @@ from typing import Any, Literal, NamedTuple
 
 from respkv.cluster.frames import Parts
 from respkv.cluster.slots import slot_of
-from respkv.reply import LongBulk, RespError
+from respkv.reply import LargeBulk, RespError
 from respkv.reply_limit import SCALARS, backlog_full, is_large, overflows, size_of
 from respkv.shard.pipeline.admission import Refusal, Resource, growth_of_runs, strictest
 from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, Caller, Sink, finish
 from respkv.shard.pipeline.hooks import ServerHooks
-from respkv.shard.pipeline.inflight import Outcomes
-from respkv.shard.pipeline.leader_hint import Leadership
+from respkv.shard.pipeline.inflight import InFlightBatches
+from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.reads import Reads
 from respkv.shard.protocol.messages import (
     APPLIED,
@@ -44,7 +44,7 @@ REPLY_BYTES_MAX = 4 << 20  # a response takes no further reads once its replies 
 class Responder(NamedTuple):
     """The dependencies that a forwarded request needs in order to send its response."""
 
-    leadership: Leadership
+    leadership: LeaderHint
     hooks: ServerHooks
     send: Send
 
@@ -73,7 +73,7 @@ class Forwarded(Caller):
         return self._peer
 
     def put(self, token: int, value: Any) -> None:
-        if type(value) not in SCALARS and type(value) is not LongBulk:  # `expect` has counted a `LongBulk`
+        if type(value) not in SCALARS and type(value) is not LargeBulk:  # `expect` has counted a `LargeBulk`
             size = size_of(value)
             if is_large(size) and self._is_read(token) and overflows(self._undelivered_bytes(), size):
                 value, size = backlog_full(), 0
@@ -123,7 +123,7 @@ class Forwarded(Caller):
         leadership, _, send = self._responder
         shard, request, values = leadership.shard, self._request, self._values
         if self.failed is None:
-            parts = Parts(part for value in values if isinstance(value, LongBulk) for part in value.parts)
+            parts = Parts(part for value in values if isinstance(value, LargeBulk) for part in value.parts)
             response = self._kind(shard, request, APPLIED, values, parts)
         elif self._kind is ReadResponse:
             response = self._kind(shard, request, REFUSED, leadership.leader())
@@ -138,7 +138,7 @@ class ForwardServer:
     def __init__(
         self,
         batcher: Batcher,
-        outcomes: Outcomes,
+        outcomes: InFlightBatches,
         reads: Reads,
         state: LocalState,
         responder: Responder,

@@ -16,7 +16,7 @@ from respkv import errors
 from respkv.cluster.topology import Shard
 from respkv.reply import RespError
 from respkv.shard.pipeline.batcher import Batcher, ClientBatch
-from respkv.shard.pipeline.leader_hint import Leadership
+from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.protocol.entry import decode_replies
 from respkv.shard.protocol.messages import REFUSED, ForwardResponse, Send
 from respkv.shard.protocol.operations import REFUSED_OP
@@ -57,7 +57,7 @@ class Proposal:
     result: Result | None  # of executing the commands; None if the entry holds only plain SETs
 
 
-class Outcomes:
+class InFlightBatches:
     """Holds the batches of one shard that have no outcome yet.
 
     Attributes:
@@ -66,7 +66,7 @@ class Outcomes:
         forwards: the batches sent to the leader, by request number.
     """
 
-    def __init__(self, shard: Shard, leadership: Leadership, *, send: Send, wake: Callable[[], None]) -> None:
+    def __init__(self, shard: Shard, leadership: LeaderHint, *, send: Send, wake: Callable[[], None]) -> None:
         self.queue: list[ClientBatch] = []
         self.proposals: dict[int, Proposal] = {}
         self.forwards: dict[int, ClientBatch] = {}

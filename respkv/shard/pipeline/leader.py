@@ -22,14 +22,14 @@ from respkv.shard.pipeline.admission import Refusal
 from respkv.shard.pipeline.backlog import RunBudget
 from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, ClientBatch, replace_command
 from respkv.shard.pipeline.hooks import ServerHooks
-from respkv.shard.pipeline.inflight import Outcomes, Proposal
-from respkv.shard.pipeline.pace import Pace
+from respkv.shard.pipeline.inflight import InFlightBatches, Proposal
+from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.pipeline.reads import Reads
 from respkv.shard.protocol.entry import Origin, columns_of, encode_entry, encode_replies, written
-from respkv.shard.protocol.large_values import LONG_BYTES, in_pieces
+from respkv.shard.protocol.large_values import LONG_BYTES, in_chunks
 from respkv.shard.protocol.operations import REFUSED_OP
 from respkv.shard.protocol.runs import Ops
-from respkv.shard.state.executor import CommandHitCorruption, EndedCommand, Result
+from respkv.shard.state.executor import CommandAborted, CommandHitCorruption, Result
 from respkv.shard.state.local import LocalState
 from respkv.shard.state.machine import Machine
 from respkv.storage.batch import Columns
@@ -46,8 +46,8 @@ def _propose_changes(group: Group, now_ms: int, origins: list[Origin], changes: 
     if changes.value_bytes <= LONG_BYTES:
         columns = changes.batch.columns()
         return group.propose(encode_entry(now_ms, origins, [written(columns)])), columns
-    columns, body = in_pieces(*changes.batch.in_parts())
-    return group.propose_long(body, encode_entry(now_ms, origins, [written(columns)])[1:]), None
+    columns, body = in_chunks(*changes.batch.in_parts())
+    return group.propose_large(body, encode_entry(now_ms, origins, [written(columns)])[1:]), None
 
 
 def _may_stop(batches: list[ClientBatch], count: int) -> bool:
@@ -61,7 +61,7 @@ def _may_stop(batches: list[ClientBatch], count: int) -> bool:
     return False
 
 
-class Leading:
+class LeaderRole:
     """Does the leader's work for one shard. `proposed` counts the entries that it has proposed.
 
     `set_busy` is called with the refusal to apply while a script keeps the shard busy, and with None afterwards.
@@ -71,12 +71,12 @@ class Leading:
         self,
         group: Group,
         batcher: Batcher,
-        outcomes: Outcomes,
+        outcomes: InFlightBatches,
         reads: Reads,
         state: LocalState,
         *,
         hooks: ServerHooks,
-        pace: Pace,
+        pace: BatchPacer,
         is_replicated: bool,
         wake: Callable[[], None],
         set_busy: Callable[[Refusal | None], None],
@@ -170,7 +170,7 @@ class Leading:
         """Whether any waiting command needs execution, that is, is not a plain SET."""
         return self._batcher.has_commands or any(not batch.is_plain for batch in self._outcomes.queue)
 
-    def answer_durable(self) -> None:
+    def acknowledge_durable(self) -> None:
         """On a shard with one replica, acknowledges the entries synced since `pump`, within the same loop iteration."""
         group = self._group
         if group.leader and not self._is_replicated:
@@ -254,7 +254,7 @@ class Leading:
         elif not self._machine.suspender.begin(partial(self._run_and_propose, now_ms, batches)):
             self._running = batches
             self._notify_at = self._batcher.now() + NOTIFY_AFTER_S
-            self._group.elections.ask_patience(PATIENCE_S)
+            self._group.elections.extend_election_timeout(PATIENCE_S)
             self._state.read_from(self._machine.reader())
             self._on_suspended()
 
@@ -318,7 +318,7 @@ class Leading:
         self._outcomes.postpone(now + batcher.timeout_s)
         if now >= self._notify_at:
             self._notify_at = now + 1
-            self._group.elections.ask_patience(PATIENCE_S)
+            self._group.elections.extend_election_timeout(PATIENCE_S)
             for caller in {caller for batch in self._running + self._outcomes.queue for caller in batch.callers}:
                 caller.postpone()
 
@@ -350,7 +350,7 @@ class Leading:
         except CommandHitCorruption as damaged:
             self._on_corruption(batches, damaged)
             return None
-        except EndedCommand as ended:
+        except CommandAborted as ended:
             self._refuse(batches, ended.position, ended.reply)
             return None
         finally:

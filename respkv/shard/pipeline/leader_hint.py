@@ -17,7 +17,7 @@ class NoLease:
     lease_until = float("-inf")
 
 
-class Leadership:
+class LeaderHint:
     """This node's view of a shard's leader. It comes from the local replica, or else from other nodes' responses."""
 
     def __init__(self, shard: Shard, group: Group | None) -> None:
@@ -75,7 +75,7 @@ class Leadership:
             self._hint = leader[0]
 
 
-class LeaderNews:
+class LeaderChangeLog:
     """Logs the leader that a replica follows, so that every node's log shows each leader change.
 
     A new leader logs `leader_elected` itself. A voter also logs when it has had no leader for `missed_s`; a learner

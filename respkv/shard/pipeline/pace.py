@@ -18,7 +18,7 @@ TRUSTED: Final = 15
 _NEW_WRITES_MIN: Final = 2  # an iteration that adds fewer writes than this counts as adding none
 
 
-class Pace:
+class BatchPacer:
     """Decides for all shards of a node whether open batches wait for another loop iteration (`holds`)."""
 
     def __init__(self, now: Callable[[], float] = Clock.now) -> None:

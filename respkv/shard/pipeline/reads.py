@@ -20,14 +20,14 @@ from typing import Any, NamedTuple
 import structlog
 
 from respkv import errors
-from respkv.keyspace.values import InDoubt
+from respkv.keyspace.values import ReadNeedsLog
 from respkv.raft.clock import Clock
 from respkv.raft.group import Group
-from respkv.reply import LongBulk, Reply
+from respkv.reply import LargeBulk, Reply
 from respkv.shard.pipeline.batcher import Batcher, Caller, ClientBatch, Sink, finish
 from respkv.shard.pipeline.hooks import ServerHooks
-from respkv.shard.pipeline.inflight import Outcomes
-from respkv.shard.pipeline.leader_hint import Leadership
+from respkv.shard.pipeline.inflight import InFlightBatches
+from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.protocol.large_values import attach_parts
 from respkv.shard.protocol.messages import (
     APPLIED,
@@ -122,7 +122,7 @@ class LargeReads:
         if damage is not None:
             self._on_corruption(read, damage)
         else:
-            read.answer(LongBulk(value.value_bytes, parts))
+            read.answer(LargeBulk(value.value_bytes, parts))
 
 
 class Reads:
@@ -131,8 +131,8 @@ class Reads:
     def __init__(
         self,
         batcher: Batcher,
-        outcomes: Outcomes,
-        leadership: Leadership,
+        outcomes: InFlightBatches,
+        leadership: LeaderHint,
         state: LocalState,
         hooks: ServerHooks,
         *,
@@ -189,7 +189,7 @@ class Reads:
                 read.answer(machine.read(read.args))
             else:
                 self._start(read, long)
-        except InDoubt:
+        except ReadNeedsLog:
             return False
         except Damaged as damaged:
             self._on_corruption(read, damaged)

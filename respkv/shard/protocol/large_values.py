@@ -1,7 +1,8 @@
 """Handles large values without ever copying one as a whole.
 
-A plain SET of `LONG_BYTES` or more becomes a `LongPut` run. The values of all such runs in a batch, as a list of parts,
-are the batch's *body*. The body travels next to the runs and is written to the Raft log and to storage piece by piece.
+A plain SET of `LONG_BYTES` or more becomes a `LargePut` run. The values of all such runs in a batch, as a list of
+parts, are the batch's *body*. The body travels next to the runs and is written to the Raft log and to storage piece by
+piece.
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ from typing import Any
 
 from respkv.net.schema import BadMessage
 from respkv.raft.chunking import Body
-from respkv.reply import LongBulk
-from respkv.shard.protocol.runs import LongPut, Puts, Run
+from respkv.reply import LargeBulk
+from respkv.shard.protocol.runs import LargePut, Puts, Run
 from respkv.storage.batch import Columns
 from respkv.storage.record import LongRecord, encode_puts
 from respkv.system.threads import Done, Job, Wait
@@ -34,7 +35,7 @@ def split_columns(slots: list[int], keys: list[bytes], values: list[bytes]) -> t
     for position, value in enumerate(values):
         if len(value) >= LONG_BYTES:
             runs += _small_puts(slots[start:position], keys[start:position], values[start:position])
-            runs.append(LongPut(slots[position], keys[position], len(value)))
+            runs.append(LargePut(slots[position], keys[position], len(value)))
             body.append(value)
             start = position + 1
     return runs + _small_puts(slots[start:], keys[start:], values[start:]), body
@@ -52,7 +53,7 @@ def values_of(runs: Iterable[Run], body: Sequence[memoryview]) -> Iterator[list[
     """
     at = 0
     for run in runs:
-        if not isinstance(run, LongPut):
+        if not isinstance(run, LargePut):
             continue
         start, size = at, 0
         while size < run.value_bytes and at < len(body):
@@ -65,7 +66,7 @@ def values_of(runs: Iterable[Run], body: Sequence[memoryview]) -> Iterator[list[
         raise ValueError(f"{len(body) - at} parts of a body belong to no value")
 
 
-def in_pieces(columns: Columns, records: list[bytes | LongRecord]) -> tuple[Columns, Body]:
+def in_chunks(columns: Columns, records: list[bytes | LongRecord]) -> tuple[Columns, Body]:
     """Returns the columns and the body of a chunked entry. Small records come before large ones."""
     order = sorted(range(len(records)), key=lambda at: isinstance(records[at], LongRecord))
     buckets, keys = [columns.buckets[at] for at in order], [columns.keys[at] for at in order]
@@ -76,7 +77,7 @@ def in_pieces(columns: Columns, records: list[bytes | LongRecord]) -> tuple[Colu
     return Columns(buckets, keys, sizes, b"", fields), body
 
 
-class LongApply:
+class ChunkedApplier:
     """Applies chunked entries one at a time, in slices that run on another thread.
 
     Args:
@@ -141,7 +142,7 @@ def attach_parts(values: list[Any], parts: list[bytes]) -> None:
     """
     at = 0
     for value in values:
-        if isinstance(value, LongBulk):
+        if isinstance(value, LargeBulk):
             size = 0
             while size < value.value_bytes and at < len(parts):
                 value.parts.append(parts[at])

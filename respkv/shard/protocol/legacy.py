@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from respkv.shard.protocol.runs import BY_OP, LongPut, Ops, Puts
+from respkv.shard.protocol.runs import BY_OP, LargePut, Ops, Puts
 
 _MARK: Final = b"\x94"  # MessagePack's header for an array of four
 
@@ -24,7 +24,7 @@ class LegacyEntry(msgspec.Struct, array_like=True, gc=False):
     now_ms: int
     seed: int
     origins: list[tuple[str, int, int, int]]
-    runs: list[Puts | Ops | LongPut | Guarded]
+    runs: list[Puts | Ops | LargePut | Guarded]
 
 
 _decode = msgspec.msgpack.Decoder(LegacyEntry).decode

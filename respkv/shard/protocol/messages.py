@@ -16,7 +16,7 @@ from respkv.net.schema import BadMessage, Count
 from respkv.reply import (
     BigNumber,
     Decimal,
-    LongBulk,
+    LargeBulk,
     NullArray,
     OrderedSet,
     PairMap,
@@ -47,7 +47,7 @@ Hint = tuple[str, int] | None
 """The leader of a shard and its term, or None if the sender does not know it."""
 
 _LINES: Final = frozenset((Simple, BigNumber, Decimal))
-_PLAIN_REPLIES: Final = frozenset((bytes, int, type(None), bool, float, RespError, NullArray, LongBulk))
+_PLAIN_REPLIES: Final = frozenset((bytes, int, type(None), bool, float, RespError, NullArray, LargeBulk))
 
 
 class Message(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -167,7 +167,7 @@ def _check_outcome(status: int, content: Any) -> None:
 
 def _check_parts(values: list[Any], parts: list[bytes]) -> None:
     """Raises BadMessage unless `parts` has the total size of the large values among `values`."""
-    long = [value for value in values if type(value) is LongBulk]
+    long = [value for value in values if type(value) is LargeBulk]
     if sum(value.value_bytes for value in long) != sum(map(len, parts)) or any(value.parts for value in long):
         raise BadMessage("Outcome: the parts do not match the large values")
 

@@ -4,7 +4,7 @@
 | --------- | ---------------------------------- | ---------------------------------------------------- |
 | `Puts`    | `[0, slots, keys, sizes, records]` | plain SETs in columns, encoded as in the data files  |
 | `Ops`     | `[1, [[name, arg...], ...]]`       | other commands                                       |
-| `LongPut` | `[2, slot, key, value_bytes]`      | a plain SET whose large value travels in the body    |
+| `LargePut` | `[2, slot, key, value_bytes]`      | a plain SET whose large value travels in the body    |
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class Ops(msgspec.Struct, array_like=True, tag=1, gc=False):
     commands: list[list[bytes]]
 
 
-class LongPut(msgspec.Struct, array_like=True, tag=2, gc=False):
+class LargePut(msgspec.Struct, array_like=True, tag=2, gc=False):
     """A plain SET whose large value travels in the batch's body."""
 
     slot: int
@@ -78,7 +78,7 @@ class LongPut(msgspec.Struct, array_like=True, tag=2, gc=False):
     value_bytes: int
 
 
-Run = Puts | Ops | LongPut
+Run = Puts | Ops | LargePut
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[Run]).decode

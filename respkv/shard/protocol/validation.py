@@ -14,7 +14,7 @@ import msgspec
 
 from respkv.keyspace.system import BUCKETS, client_key
 from respkv.net.schema import BadMessage
-from respkv.raft.chunking import LAST, LAST_HEAD_BYTES, pieces_before
+from respkv.raft.chunking import LAST, LAST_HEAD_BYTES, chunks_before
 from respkv.raft.log import ShardLog
 from respkv.shard.protocol import legacy
 from respkv.shard.protocol.entry import Entry, columns_of, decode_entry, is_entry
@@ -56,7 +56,7 @@ def check_append(
                 if entry is not None:
                     decoded(index, command, entry)
             elif command[0] == LAST:
-                pieces = pieces_before(log, entries, position, new_from)
+                pieces = chunks_before(log, entries, position, new_from)
                 if pieces is None:
                     raise BadMessage(f"Append: entry {index} ends a chunked command whose chunks are missing")
                 _check_long(command[LAST_HEAD_BYTES:], pieces, is_allowed)

@@ -19,7 +19,7 @@ from respkv.storage.errors import Damaged
 from respkv.system.threads import Worker
 
 if TYPE_CHECKING:
-    from respkv.shard.handle import Proposer
+    from respkv.shard.handle import ShardHandle
 
 
 class GarbageCollector(Caller):
@@ -30,7 +30,7 @@ class GarbageCollector(Caller):
         is_removing: whether that round may still propose removals.
     """
 
-    def __init__(self, proposer: Proposer, worker: Worker, fatal: Callable[[BaseException], None]) -> None:
+    def __init__(self, proposer: ShardHandle, worker: Worker, fatal: Callable[[BaseException], None]) -> None:
         super().__init__()
         self.round: asyncio.Task[None] | None = None
         self.is_removing = False

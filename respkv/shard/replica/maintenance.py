@@ -30,7 +30,7 @@ VERIFIED_FOR_S = 5.0
 KEEP_TIMES_MAX = 8  # during snapshot transfers, the journal may grow to this multiple of `journal-keep-bytes`
 
 
-class Upkeep:
+class ReplicaMaintenance:
     """Maintains one replica's storage engine and its Raft group's part of the journal.
 
     `damaged` is called when corruption is found. `fatal` is called for any other error, after which the disk cannot be
@@ -67,7 +67,7 @@ class Upkeep:
         self._verified_at = float("-inf")
 
     @property
-    def verified_lately(self) -> bool:
+    def recently_verified(self) -> bool:
         """Whether all files passed verification within the last `VERIFIED_FOR_S`."""
         return self._now() - self._verified_at < VERIFIED_FOR_S
 

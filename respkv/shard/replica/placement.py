@@ -36,14 +36,14 @@ class Placement:
         self._sampled_at = self._busy_at = 0.0
         self._backoff_until: dict[str, float] = {}
 
-    def begin(self, node: str, giver: str | None, now: float) -> None:
-        """Resets the state when this replica, on `node`, becomes leader. `giver` is the node that transferred
+    def begin(self, node: str, transferred_by: str | None, now: float) -> None:
+        """Resets the state when this replica, on `node`, becomes leader. `transferred_by` is the node that transferred
         leadership to it, if any."""
         self.target = node
         self._followed = False
         self._agreed = 0
         self._sampled_at = self._busy_at = now
-        self._backoff_until = {} if giver is None else {giver: now + BACKOFF_S}
+        self._backoff_until = {} if transferred_by is None else {transferred_by: now + BACKOFF_S}
 
     def is_due(self, now: float) -> bool:
         """Whether it is time to take the next sample."""

@@ -25,10 +25,10 @@ import structlog
 from respkv.cluster.topology import Shard
 from respkv.config import Config
 from respkv.fileio.disk import Disk
-from respkv.raft.identity import was_here
+from respkv.raft.identity import journal_existed
 from respkv.raft.journal import ForeignJournal, Journal
-from respkv.raft.log import Standing
-from respkv.raft.segment import JournalDamaged, list_segments
+from respkv.raft.log import VoterStatus
+from respkv.raft.segment import JournalCorrupt, list_segments
 from respkv.raft.snapshot import remove_leftovers
 from respkv.shard.replica import shard_count
 
@@ -50,20 +50,20 @@ def open_journal(config: Config, shards: Sequence[Shard], disk: Disk) -> Journal
     """
     directory = config.dir / "journal"
     alone = any(len(shard.replicas) == 1 for shard in shards)
-    standing = Standing.VOTER if alone else Standing.NEW
+    voter_status = VoterStatus.VOTER if alone else VoterStatus.NEW
     if not list_segments(directory):
         held = [shard.id for shard in shards if (config.dir / f"shard-{shard.id}").exists()]
         if held and alone:
             raise StartError(f"{directory}: offset 0: the segments are missing, but there are data of shards {held}")
-        if held or was_here(directory):
+        if held or journal_existed(directory):
             log.error("replica_damaged", file=str(directory), offset=0, reason="the journal's segments are missing")
-            standing = Standing.STRANGER
+            voter_status = VoterStatus.STRANGER
 
     def locked() -> None:
         remove_leftovers(config.dir)
         shard_count.keep(config, disk)
 
-    def open_with(standing: Standing) -> Journal:
+    def open_with(voter_status: VoterStatus) -> Journal:
         numbers = [shard.id for shard in shards]
         size = config.journal_segment_bytes
         return Journal.open(
@@ -71,22 +71,22 @@ def open_journal(config: Config, shards: Sequence[Shard], disk: Disk) -> Journal
             numbers,
             segment_bytes=size,
             disk=disk,
-            standing_if_new=standing,
+            status_if_new=voter_status,
             locked=locked,
         )
 
     try:
-        return open_with(standing)
-    except JournalDamaged as error:
+        return open_with(voter_status)
+    except JournalCorrupt as error:
         if alone or isinstance(error, ForeignJournal):
             raise
         damage = error
     log.error("replica_damaged", file=str(damage.file), offset=damage.offset, reason=damage.detail)
-    put_aside(directory, config.disk_headroom_bytes, disk)
-    return open_with(Standing.STRANGER)
+    quarantine_directory(directory, config.disk_headroom_bytes, disk)
+    return open_with(VoterStatus.STRANGER)
 
 
-def put_aside(path: Path, headroom_bytes: int, disk: Disk) -> None:
+def quarantine_directory(path: Path, headroom_bytes: int, disk: Disk) -> None:
     """Quarantines the directory `path`, or deletes it if the disk has no room for a second copy. Raises OSError."""
     for older in path.parent.glob(f"{path.name}{ASIDE}*"):
         shutil.rmtree(older)

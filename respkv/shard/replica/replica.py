@@ -21,7 +21,7 @@ from respkv.keyspace.system import SystemRecord
 from respkv.raft.group import Group, Timing
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
-from respkv.raft.log import Standing
+from respkv.raft.log import VoterStatus
 from respkv.raft.messages import (
     APPEND,
     SNAPSHOT_ACK,
@@ -30,15 +30,15 @@ from respkv.raft.messages import (
     Introduced,
     Message,
 )
-from respkv.raft.rejoin import Membership
+from respkv.raft.rejoin import VoterRecovery
 from respkv.raft.snapshot import SnapshotReceiver
 from respkv.raft.validation import check
-from respkv.shard.handle import Proposer
-from respkv.shard.pipeline.leader_hint import LeaderNews
-from respkv.shard.pipeline.pace import Pace
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.leader_hint import LeaderChangeLog
+from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.protocol.validation import check_append
 from respkv.shard.replica.gc import GarbageCollector
-from respkv.shard.replica.maintenance import Upkeep
+from respkv.shard.replica.maintenance import ReplicaMaintenance
 from respkv.shard.replica.placement import Placement
 from respkv.shard.replica.snapshots import Snapshots
 from respkv.shard.replica.store import ReplicaStore
@@ -69,7 +69,7 @@ class Replica:
         disk: Disk,
         now: Callable[[], float],
         identity: Identity | None = None,
-        pace: Pace | None = None,
+        pace: BatchPacer | None = None,
         unix_ms: Callable[[], int] = wall_ms,
     ) -> None:
         self.shard = shard
@@ -82,7 +82,7 @@ class Replica:
         self._fatal = fatal
         self._now = now
         self._led_since = now()
-        self._leader_news = LeaderNews(node, config.cluster_timeout_ms / 1000, now())
+        self._leader_news = LeaderChangeLog(node, config.cluster_timeout_ms / 1000, now())
         self.damage: Damaged | None = None
         self._next_transfer_at = now()
         self._system_listeners: dict[bytes, Callable[[SystemRecord], None]] = {}
@@ -108,7 +108,7 @@ class Replica:
             lease=config.read_mode == "lease",
         )
         self.snapshots = Snapshots(self.group, send=send, now=now)
-        self.maintenance = Upkeep(
+        self.maintenance = ReplicaMaintenance(
             self.engine,
             self.group,
             config,
@@ -119,7 +119,7 @@ class Replica:
             fatal=fatal,
             trimmable=self.snapshots.trimmable,
         )
-        self.proposer = Proposer(
+        self.proposer = ShardHandle(
             shard,
             node,
             self.group,
@@ -140,7 +140,9 @@ class Replica:
             shard.id, store.incoming_path, disk, send, self._install, store.available_bytes
         )
         self.receiver.drop()  # a partial snapshot left by an earlier process
-        self.membership = Membership(self.group, others, identity or Identity(), send=send, repaired=self._repaired)
+        self.voter_recovery = VoterRecovery(
+            self.group, others, identity or Identity(), send=send, repaired=self._repaired
+        )
 
     @property
     def machine(self) -> Machine:
@@ -169,7 +171,7 @@ class Replica:
         self._led_since = self._now()
         if group.leader:
             self.proposer.take_command_counts()
-            self.placement.begin(self.node, group.elections.giver, self._led_since)
+            self.placement.begin(self.node, group.elections.transferred_by, self._led_since)
         self.snapshots.stop()
         log.info("leader_elected" if group.leader else "leader_lost", shard=self.shard.id, term=group.term)
 
@@ -182,9 +184,9 @@ class Replica:
         self.dirty = False
         self._run(self.proposer.pump)
 
-    def answer_durable(self) -> None:
+    def acknowledge_durable(self) -> None:
         """Acknowledges the writes that have become durable since `pump`, in the same loop iteration."""
-        self._run(self.leading.answer_durable)
+        self._run(self.leading.acknowledge_durable)
 
     def goes_idle(self) -> bool:
         """Returns whether no work is left for the next loop iteration, and updates `dirty` accordingly."""
@@ -206,7 +208,7 @@ class Replica:
     def tick(self) -> None:
         self.machine.tick()
         self.group.tick()
-        self.membership.tick()
+        self.voter_recovery.tick()
         if self.damage is not None and not self.store.is_only_replica:
             self._prepare_repair()
 
@@ -223,10 +225,10 @@ class Replica:
                 check_append(self.group.log, message, self.machine.can_run, self.proposer.applying.keep_decoded)
             self.group.receive(peer, message)
         elif isinstance(message, Introduce | Introduced):
-            self.membership.receive(peer, message)
+            self.voter_recovery.receive(peer, message)
         elif message.kind == SNAPSHOT_ACK:
             self.snapshots.acknowledged(peer, message)
-        elif self.membership.standing <= Standing.LEARNER:
+        elif self.voter_recovery.voter_status <= VoterStatus.LEARNER:
             try:
                 self.receiver.receive(peer, message, self.group.applied)
             except OSError as error:
@@ -235,7 +237,7 @@ class Replica:
     def link_up(self, peer: str) -> None:
         if peer in self.shard.replicas:
             self.group.connected(peer)
-            self.membership.introduce(peer)
+            self.voter_recovery.introduce(peer)
 
     def link_down(self, peer: str) -> None:
         self.proposer.link_lost(peer)
@@ -277,7 +279,7 @@ class Replica:
         if group.leader:
             if now >= self._next_transfer_at and group.transferring is None:
                 self._next_transfer_at = now + TRANSFER_RETRY_S
-                self.hand_over()
+                self.transfer_leadership()
         elif group.leader_id is not None and group.is_connected(group.leader_id):
             self._start_over()
 
@@ -286,7 +288,7 @@ class Replica:
         try:
             self._close_files(discard=True)
             self.group.start_over()
-            self.membership.lost()
+            self.voter_recovery.lost()
             self._use(self.store.quarantine())
         except Exception as error:  # noqa: BLE001 - the node must not continue with partial state
             self._fatal(error)
@@ -336,7 +338,7 @@ class Replica:
         replica can lead."""
         if self.damage is not None:
             return not any(self._may_lead(name) for name in self.shard.replicas)
-        return self.maintenance.verified_lately
+        return self.maintenance.recently_verified
 
     def _install(self, index: int, term: int) -> None:
         """Replaces the state with the snapshot that was received."""
@@ -358,7 +360,7 @@ class Replica:
 
     # -- maintenance and leadership
 
-    def start_upkeep(self) -> None:
+    def start_maintenance(self) -> None:
         """Starts the periodic background work. Call this about once a second."""
         self._leader_news.look(self.group, self._now())
         self.machine.db.idle.observe()
@@ -388,14 +390,14 @@ class Replica:
             placement.note_transfer(now)
             group.transfer(target)
 
-    def step_aside(self) -> None:
+    def prepare_shutdown(self) -> None:
         """Transfers leadership before a shutdown and stops campaigning. Call it again if this replica still becomes
         leader."""
         if self.group.elections.stands:
-            self.group.elections.stand_aside()
-        self.hand_over()
+            self.group.elections.decline_leadership()
+        self.transfer_leadership()
 
-    def hand_over(self, to: str | None = None) -> bool:
+    def transfer_leadership(self, to: str | None = None) -> bool:
         """Transfers leadership to node `to`, or else to the most up-to-date follower. Returns whether there is an
         eligible one.
 

@@ -27,9 +27,9 @@ from respkv.cluster.ring import SHARDS_MAX
 from respkv.cluster.topology import Topology
 from respkv.config import Config, ConfigError
 from respkv.fileio import checkedfile
-from respkv.fileio.disk import Disk, is_no_room
+from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.raft import journal
-from respkv.raft.identity import was_here
+from respkv.raft.identity import journal_existed
 from respkv.storage.errors import NewerFormat
 
 log = structlog.get_logger()
@@ -78,7 +78,7 @@ def _of_data(config: Config, configured: int | None) -> int | None:
     if content is not None:
         return content.shards if content.agreed else None
     directory = config.dir / "journal"
-    if not was_here(directory) and not any(config.dir.glob("shard-*")):
+    if not journal_existed(directory) and not any(config.dir.glob("shard-*")):
         return None
     _, held = journal.check(directory)
     if held:
@@ -98,12 +98,12 @@ def keep(config: Config, disk: Disk) -> None:
     try:
         checkedfile.write(file, content, disk)
     except OSError as error:
-        if before is not None or not was_here(config.dir / "journal") or not is_no_room(error):
+        if before is not None or not journal_existed(config.dir / "journal") or not is_out_of_space(error):
             raise
         log.warning("shards_file_not_written", reason=error.strerror)  # the number can be derived from the data
 
 
-class Guess:
+class ShardCountGuess:
     """Tracks whether this node's number of shards is confirmed. While `is_open`, the number may be wrong, and the node
     must not take part in Raft."""
 

@@ -11,9 +11,9 @@ from respkv.config import Config
 from respkv.fileio.disk import Disk
 from respkv.keyspace.system import LAYOUT
 from respkv.raft.journal import Journal
-from respkv.raft.log import Standing
+from respkv.raft.log import VoterStatus
 from respkv.raft.snapshot import INCOMING
-from respkv.shard.replica.repair import StartError, put_aside
+from respkv.shard.replica.repair import StartError, quarantine_directory
 from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged
 from respkv.storage.opening import install_snapshot, open_engine, refuse_newer
@@ -70,14 +70,14 @@ class ReplicaStore:
         self.report_corruption(corruption)
         shard_log = self._journal.logs[self._shard_id]
         shard_log.lose()
-        if shard_log.standing is Standing.VOTER:
-            shard_log.stand(Standing.LEARNER)
+        if shard_log.voter_status is VoterStatus.VOTER:
+            shard_log.set_voter_status(VoterStatus.LEARNER)
         self._journal.flush_and_wait()  # until this is durable, the corrupt files are the only evidence of the loss
         return self.quarantine() if existed else self._open_engine()
 
     def quarantine(self) -> Engine:
         """Moves the data directory out of the way and opens an empty one."""
-        put_aside(self.path, self._config.disk_headroom_bytes, self._disk)
+        quarantine_directory(self.path, self._config.disk_headroom_bytes, self._disk)
         return self._open_engine()
 
     def check_incoming(self) -> None:

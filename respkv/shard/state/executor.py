@@ -38,12 +38,12 @@ from respkv.shard.protocol.operations import (
     keys_of,
     lookup_keys,
 )
-from respkv.shard.protocol.runs import AS_OP, BY_OP, CLUSTERED, LongPut, Ops, Puts, Run, database_of
+from respkv.shard.protocol.runs import AS_OP, BY_OP, CLUSTERED, LargePut, Ops, Puts, Run, database_of
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, transaction_of
 from respkv.shard.state.reply_budget import Admit, bounded
 from respkv.shard.state.scripts import Scripts
 from respkv.shard.state.settings import LookupCounts, MachineSettings
-from respkv.shard.state.wait_queues import Lines, Served
+from respkv.shard.state.wait_queues import Served, WaitQueues
 from respkv.shard.state.watches import Watches
 from respkv.storage.errors import Damaged, StorageError
 
@@ -64,7 +64,7 @@ class CommandHitCorruption(Exception):
 
 
 @dataclass(eq=False)
-class EndedCommand(Exception):
+class CommandAborted(Exception):
     """The command at `position` of a run was aborted by the server or hit a bug. The run is discarded.
 
     `reply` is the error for the command's client.
@@ -101,7 +101,7 @@ class Executor:
     """Executes commands and internal operations on one shard's keyspace."""
 
     def __init__(
-        self, db: Db, wait_queues: Lines, watches: Watches, settings: MachineSettings, lookups: LookupCounts
+        self, db: Db, wait_queues: WaitQueues, watches: Watches, settings: MachineSettings, lookups: LookupCounts
     ) -> None:
         self.context = Context(seed=time.monotonic_ns())
         self.scripts = self.context.scripts = Scripts(db, self._run_in_script, settings)
@@ -174,7 +174,7 @@ class Executor:
     def discard_run(self) -> None:
         """Undoes what the current or last run changed in memory, because it gets no log entry. Never suspends."""
         self.scripts.invalidate()
-        self._db.forget_run()
+        self._db.discard_transaction()
         self._wait_queues.roll_back()
 
     def _execute(
@@ -187,7 +187,7 @@ class Executor:
             for run in runs:
                 if isinstance(run, Puts):
                     db.put_encoded(run.keys, run.sizes, run.records)
-                elif isinstance(run, LongPut):
+                elif isinstance(run, LargePut):
                     db.put_long(run.key, next(values))
                 elif self._run_all(run.commands, result, until, may_stop):
                     break
@@ -265,7 +265,7 @@ class Executor:
     def _call(self, db: Db, spec: Spec, args: list[bytes]) -> Reply:
         assert spec.fn is not None
         if spec.is_write and self._db.is_full:
-            return errors.too_much_at_once(WRITTEN_BYTES_MAX)
+            return errors.batch_too_large(WRITTEN_BYTES_MAX)
         try:
             reply: Reply = spec.fn(db, args, self.context)
         except RespError as refusal:
@@ -368,14 +368,14 @@ def _direct() -> dict[bytes, Callable[..., Reply]]:
     }
 
 
-def _failure(fault: BaseException, runs: Iterable[Run], position: int) -> CommandHitCorruption | EndedCommand | None:
+def _failure(fault: BaseException, runs: Iterable[Run], position: int) -> CommandHitCorruption | CommandAborted | None:
     """Converts an exception of the command at `position` to the one that the run raises. None if unrelated."""
     if isinstance(fault, Damaged):
         return CommandHitCorruption(position, fault)
     if isinstance(fault, Ended):
-        return EndedCommand(position, fault.reply)
+        return CommandAborted(position, fault.reply)
     commands = [args for run in runs if isinstance(run, Ops) for args in run.commands]
     if not isinstance(fault, Exception) or isinstance(fault, (StorageError, OSError)) or position >= len(commands):
         return None
     log.error("command_failed", command=commands[position][0].decode(errors="replace"), exc_info=fault)
-    return EndedCommand(position, errors.generic("internal error"))
+    return CommandAborted(position, errors.generic("internal error"))

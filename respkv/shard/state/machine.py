@@ -28,7 +28,7 @@ from respkv.shard.protocol.transaction import Watched
 from respkv.shard.state.clock import ShardTime
 from respkv.shard.state.executor import Executor, Result
 from respkv.shard.state.settings import LookupCounts, MachineSettings
-from respkv.shard.state.wait_queues import Lines
+from respkv.shard.state.wait_queues import WaitQueues
 from respkv.shard.state.watches import Watches
 from respkv.storage.batch import CLEAR_FIELD, Columns
 from respkv.storage.engine import Engine, LongRead
@@ -60,7 +60,7 @@ class Machine:
         self.is_short = engine.is_short
         self.cache = engine.cache
         self.watches = Watches()
-        self.wait_queues = Lines(engine.applied)
+        self.wait_queues = WaitQueues(engine.applied)
         self._forget_names()
         self.db.awaited = self.wait_queues.of_key
         self.time = ShardTime(engine, clock_ms)
@@ -129,7 +129,7 @@ class Machine:
 
     def apply_nothing(self, index: int, term: int) -> None:
         """Applies the empty entry with which a leader starts its term."""
-        self.db.forget_run()
+        self.db.discard_transaction()
         self.engine.append(index, term, self.engine.clock_ms, Columns([], [], [], b""))
 
     def reset_leader_state(self) -> None:
@@ -138,7 +138,7 @@ class Machine:
         self.wait_queues.clear()
         self.scripts.invalidate()
         self._forget_names()
-        self.db.forget_run()
+        self.db.discard_transaction()
 
     def _forget_names(self) -> None:
         """Restarts the search for orphaned records, because another leader may have created large collections."""
@@ -156,7 +156,7 @@ class Machine:
         elif columns.fields or result is not None:  # commands ran elsewhere, or before the observer was set
             observer.applying(columns.keys, flushed=bool(columns.fields) and columns.fields[0] == CLEAR_FIELD)
         else:
-            observer.putting(self.db, columns.keys)
+            observer.before_encoded_puts(self.db, columns.keys)
 
     def _applied(self, term: int, columns: Columns, result: Result | None) -> None:
         self._read_at = _NEVER

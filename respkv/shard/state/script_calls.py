@@ -39,7 +39,7 @@ class Surroundings(Protocol):
     def has_one_database(self) -> bool:
         """Whether the cluster view offers only database 0."""
 
-    def tell_shards(self, body: bytes) -> None:
+    def load_on_other_shards(self, body: bytes) -> None:
         """Loads a script on all other shards."""
 
     def run(self, spec: Spec, args: list[bytes], when_applied: Callable[[Callable[[], None]], None]) -> Reply:
@@ -71,7 +71,7 @@ class NoServer:
     def has_one_database(self) -> bool:
         return True
 
-    def tell_shards(self, body: bytes) -> None:
+    def load_on_other_shards(self, body: bytes) -> None:
         """Does nothing, because there are no other shards."""
 
     def run(self, spec: Spec, args: list[bytes], when_applied: Callable[[Callable[[], None]], None]) -> Reply:

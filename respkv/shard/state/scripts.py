@@ -136,7 +136,7 @@ class Scripts:
                 self._evict(sha)
             self._db.written.put(script_key(sha), body, TYPE)
             if tells:
-                self._db.when_applied(partial(self._settings.surroundings.tell_shards, body))
+                self._db.when_applied(partial(self._settings.surroundings.load_on_other_shards, body))
         return sha
 
     def counts(self) -> tuple[int, int, int]:
@@ -158,7 +158,7 @@ class Scripts:
             text.compile(self._db.system_value(script_key(sha)) or b"", self.engine)
         return sha
 
-    def says_that_it_reads(self, args: Sequence[bytes]) -> bool | None:
+    def declares_no_writes(self, args: Sequence[bytes]) -> bool | None:
         """Whether a command runs a script or function with the `no-writes` flag. None if not yet known here."""
         name, flags = args[0].upper(), None
         if name == b"FCALL" and len(args) > 1:

@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from respkv import errors
 from respkv.commands.core.table import resolve
-from respkv.commands.waiting import for_key, from_now_on, wait_of, without_group
+from respkv.commands.waiting import for_key, group_deleted_error, resolve_stream_ids, wait_of
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import client_key, prefix_of
 from respkv.keyspace.values import LIST, SORTED_SET, STREAM
@@ -53,7 +53,7 @@ Served = tuple[Name, Any]
 """A served client and its reply."""
 
 
-class Lines:
+class WaitQueues:
     """The wait queues of one shard. `applied` is the log index at which this replica starts to record served clients.
 
     Attributes:
@@ -103,7 +103,7 @@ class Lines:
             return reply
         keys = [prefix_of(database) + key for key in dict.fromkeys(wait.keys)]
         if is_new:  # a command that is sent again already has its stream IDs resolved
-            command = wrap_like(command, from_now_on(db.database(database), words))
+            command = wrap_like(command, resolve_stream_ids(db.database(database), words))
         waiter = Waiter(arrived_ms, name, command, _TYPES[resolve(words).group], keys, wait.needs_group)
         self._enqueue(waiter)
         self._undo_log.append((waiter, True))
@@ -145,7 +145,7 @@ class Lines:
                 words = for_key(command_of(waiter.command)[1], client_key(key)[1])
                 reply = run(wrap_like(waiter.command, words))
                 if waiter.needs_group and type(reply) is RespError:
-                    reply = without_group(has_stream=found == waiter.type)
+                    reply = group_deleted_error(has_stream=found == waiter.type)
                 if reply is not None and reply is not NULL_ARRAY:
                     self._remove(waiter)
                     self._now_served[waiter.name] = reply

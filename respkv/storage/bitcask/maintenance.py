@@ -33,7 +33,7 @@ from pathlib import Path
 
 import structlog
 
-from respkv.fileio.disk import is_no_room
+from respkv.fileio.disk import is_out_of_space
 from respkv.storage import record
 from respkv.storage.bitcask.datafile import TEMPORARY_SUFFIX, DataFile
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FRAME_HEAD_BYTES, SEAL_MAGIC, encode_head
@@ -178,7 +178,7 @@ class Maintenance:
 
     def _raise_unless_disk_full(self, error: OSError) -> None:
         """Re-raises `error` unless it only means that the disk is full."""
-        if self._cask.failed or not is_no_room(error):
+        if self._cask.failed or not is_out_of_space(error):
             raise error
 
     # ------------------------------------------------------------------ finishing a file

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
 
-from respkv.fileio.disk import is_no_room
+from respkv.fileio.disk import is_out_of_space
 from respkv.fileio.reader import Contents
 from respkv.storage import record
 from respkv.storage.bitcask.datafile import DataFile
@@ -35,7 +35,7 @@ class Task:
             self._work()
         except BaseException as error:
             self.error = error
-            if not (self._optional and is_no_room(error)):
+            if not (self._optional and is_out_of_space(error)):
                 raise
         finally:
             self.done = True

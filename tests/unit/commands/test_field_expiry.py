@@ -12,7 +12,7 @@ from respkv.commands.containers.field_expiry import AT_MS_MAX
 from respkv.keyspace import events
 from respkv.keyspace.events import Observer
 from respkv.keyspace.system import TIMERS_BUCKET
-from respkv.keyspace.values import InDoubt
+from respkv.keyspace.values import ReadNeedsLog
 from respkv.reply import OK, RespError
 from respkv.shard.protocol.operations import EXPIRE_OP
 from respkv.shard.protocol.runs import Ops
@@ -179,7 +179,7 @@ def test_an_expired_field_is_invisible_to_all_commands(leader: Leader, line: str
     leader.now_ms += 19
     assert leader.machine.read([b"HLEN", b"h"]) == 3
     leader.now_ms += 1
-    with pytest.raises(InDoubt):
+    with pytest.raises(ReadNeedsLog):
         leader.machine.read([b"HLEN", b"h"])
     assert leader(line) == [reply]
 
@@ -188,7 +188,7 @@ def test_other_fields_stay_readable(leader: Leader) -> None:
     leader.now_ms += 20
     for args in ([b"HGET", b"h"], [b"HMGET", b"h", b"c"], [b"HEXISTS", b"h"], [b"HSTRLEN", b"h"]):
         assert leader.machine.read([*args, b"c"]) in (b"3", [b"3", b"3"], 1)
-        with pytest.raises(InDoubt):
+        with pytest.raises(ReadNeedsLog):
             leader.machine.read([*args, b"a"])
 
 

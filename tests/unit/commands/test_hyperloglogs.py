@@ -13,7 +13,7 @@ from respkv.commands.core.table import COMMANDS
 from respkv.keyspace import hyperloglog
 from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.events import Observer
-from respkv.keyspace.values import InDoubt
+from respkv.keyspace.values import ReadNeedsLog
 from respkv.reply import OK, RespError, Simple
 from tests.support.one_shard import OneShard
 
@@ -32,7 +32,7 @@ def shard(tmp_path: Path) -> Iterator[OneShard]:
 def ask(shard: OneShard, line: str | list[bytes]) -> Any:
     try:
         return shard(line)
-    except InDoubt:  # caching a new count is a write
+    except ReadNeedsLog:  # caching a new count is a write
         with shard.batch():
             return shard(line)
 

@@ -12,7 +12,7 @@ from respkv import errors
 from respkv.commands.core.table import COMMANDS
 from respkv.keyspace.events import GENERIC, LIST, Observer
 from respkv.keyspace.system import USERS, SystemRecord, system_key
-from respkv.keyspace.values import InDoubt
+from respkv.keyspace.values import ReadNeedsLog
 from respkv.reply import OK, RespError
 from respkv.server.dispatch.scope import sort_pattern_error
 from tests.support.one_shard import OneShard
@@ -126,6 +126,6 @@ def test_a_read_needs_the_log_if_a_pattern_names_an_expired_key(shard: OneShard)
     shard("RPUSH l 1")
     shard("SET w_1 x PX 100")
     shard.db.now_ms += 100
-    with pytest.raises(InDoubt):
+    with pytest.raises(ReadNeedsLog):
         shard("SORT_RO l GET w_*")
     assert shard("SORT l GET w_*") == [None]

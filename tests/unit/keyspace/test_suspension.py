@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from respkv.keyspace.suspension import Abandoned, Suspender, TooLong, in_pieces, mapped_in_pieces, sorted_in_pieces
+from respkv.keyspace.suspension import Abandoned, ReadTooSlow, Suspender, in_chunks, map_in_chunks, sorted_in_chunks
 
 
 @pytest.fixture
@@ -75,7 +75,7 @@ def test_an_error_in_an_execution_is_raised_by_resume(suspender: Suspender) -> N
 def test_a_slow_read_is_aborted_instead_of_suspended(suspender: Suspender) -> None:
     suspender.begin_read()
     suspender.check()
-    with pytest.raises(TooLong):
+    with pytest.raises(ReadTooSlow):
         suspender.check()
     suspender.end_read()
     suspender.check()
@@ -86,11 +86,11 @@ def test_sorting_in_chunks_matches_sorted(count: int) -> None:
     rng = random.Random(1)
     items = [rng.randrange(count) for _ in range(count)]
     checks: list[None] = []
-    assert sorted_in_pieces(items, lambda: checks.append(None)) == sorted(items)
+    assert sorted_in_chunks(items, lambda: checks.append(None)) == sorted(items)
     assert len(checks) >= count // 2000 - 1
     keys = [number % 1000 for number in items]  # many keys are equal, so the sort must be stable
     for descends in (False, True):
         expected = sorted(items, key=lambda item: item % 1000, reverse=descends)
-        assert sorted_in_pieces(items, lambda: None, lambda item: item % 1000, descends=descends) == expected
-    assert mapped_in_pieces(lambda item: item % 1000, items, lambda: None) == keys
-    assert [item for piece in in_pieces(items, lambda: None) for item in piece] == items
+        assert sorted_in_chunks(items, lambda: None, lambda item: item % 1000, descends=descends) == expected
+    assert map_in_chunks(lambda item: item % 1000, items, lambda: None) == keys
+    assert [item for piece in in_chunks(items, lambda: None) for item in piece] == items

@@ -18,7 +18,7 @@ from respkv.node.claims import Applied, Claim, State
 from respkv.node.manifest import Run, WrongDirectory
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
-from respkv.raft.log import NO_OP, ShardLog, Standing
+from respkv.raft.log import NO_OP, ShardLog, VoterStatus
 
 
 def topology(nodes: int = 3, replicas: int = 3, *, first: int = 1, port: int = 1) -> Topology:
@@ -26,12 +26,14 @@ def topology(nodes: int = 3, replicas: int = 3, *, first: int = 1, port: int = 1
     return Topology.build(members, 1, replicas)
 
 
-def used(directory: Path, cluster: Topology, node: str, *, stored: bool, standing: Standing = Standing.VOTER) -> Path:
+def used(
+    directory: Path, cluster: Topology, node: str, *, stored: bool, voter_status: VoterStatus = VoterStatus.VOTER
+) -> Path:
     """Creates the directory of `node`, with an entry if it is a voter. Without `stored` it has no manifest."""
     found = manifest.inspect(directory, cluster, node)
-    journal = Journal.open(directory / "journal", [0], segment_bytes=4096, standing_if_new=standing)
+    journal = Journal.open(directory / "journal", [0], segment_bytes=4096, status_if_new=voter_status)
     identity = Identity(directory / "journal")
-    if standing is Standing.VOTER:
+    if voter_status is VoterStatus.VOTER:
         journal.logs[0].add(NO_OP, 2, 1)
         for peer in set(cluster.shards[0].replicas) - {node}:
             identity.meet(0, peer, f"life of {peer}")
@@ -63,7 +65,7 @@ def test_addresses_may_change(tmp_path: Path, stored: bool) -> None:
 
 
 def test_the_members_may_be_corrected_until_the_cluster_is_founded(tmp_path: Path) -> None:
-    used(tmp_path, topology(), "n1", stored=True, standing=Standing.NEW)
+    used(tmp_path, topology(), "n1", stored=True, voter_status=VoterStatus.NEW)
     assert len(manifest.inspect(tmp_path, topology(5, 5), "n1").members) == 5
 
 

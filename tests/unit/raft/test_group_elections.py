@@ -238,14 +238,14 @@ def test_a_leader_knows_which_node_transferred_leadership_to_it(make: Callable[.
     world = make(3)
     leader = world.leader()
     world.settle(0.3)
-    assert leader.group.elections.giver is None, "it was elected"
+    assert leader.group.elections.transferred_by is None, "it was elected"
     heir = world.followers()[0]
     leader.group.transfer(heir.name)
     world.run_until(lambda: heir.group.readable, 1.0)
-    assert heir.group.elections.giver == leader.name
+    assert heir.group.elections.transferred_by == leader.name
     heir.crash()
     world.run_until(lambda: any(node.group.readable for node in world.nodes.values() if node is not heir), 5.0)
-    assert world.leader().group.elections.giver is None
+    assert world.leader().group.elections.transferred_by is None
 
 
 def test_timeout_now_from_another_term_or_a_non_leader_is_ignored(make: Callable[..., World]) -> None:
@@ -281,7 +281,7 @@ def test_a_stopping_replica_is_not_offered_leadership_and_does_not_accept_it(mak
     term = leader.group.term
     assert leader.group.may_lead(stopping.name)
     leader.group.transfer(stopping.name)
-    stopping.group.elections.stand_aside()
+    stopping.group.elections.decline_leadership()
     stopping.group.receive(leader.name, TimeoutNow(TIMEOUT_NOW, 0, term))
     world.run_until(lambda: leader.group.transferring is None, MIN / 2)  # sooner than an election timeout
     assert stopping.group.term == term
@@ -297,7 +297,7 @@ def test_a_stopping_replica_does_not_campaign_but_still_votes(make: Callable[...
     leader = world.leader()
     world.settle(0.3)
     stopping, other = world.followers()
-    stopping.group.elections.stand_aside()
+    stopping.group.elections.decline_leadership()
     leader.crash()
     world.run_until(lambda: other.group.readable, 20 * MIN)
     assert not stopping.group.leader

@@ -15,7 +15,7 @@ from respkv.fileio.disk import Disk
 from respkv.raft import journal as written
 from respkv.raft.journal import Journal, JournalInUse, check
 from respkv.raft.log import NO_OP, ShardLog
-from respkv.raft.segment import MAGIC, JournalDamaged, head_of, list_segments, scan
+from respkv.raft.segment import MAGIC, JournalCorrupt, head_of, list_segments, scan
 
 SEGMENT_BYTES = 4096
 State = tuple[int, str | None, list[tuple[bytes, int, int]]]
@@ -608,7 +608,7 @@ def test_a_flipped_bit_in_synced_frames_is_refused_and_found_by_check(tmp_path: 
         damaged[offset] ^= 0x10
         (copy / newest.name).write_bytes(damaged)
         found, _ = check(copy)
-        with pytest.raises(JournalDamaged) as caught:
+        with pytest.raises(JournalCorrupt) as caught:
             opened(copy, (0, 1))
         assert [(finding.file, finding.offset) for finding in found] == [(caught.value.file, caught.value.offset)]
         assert (copy / newest.name).read_bytes() == damaged, "a damaged journal is left as it is"
@@ -626,7 +626,7 @@ def test_a_flipped_bit_in_an_older_segment_is_refused_wherever_it_is(tmp_path: P
         damaged = bytearray(whole)
         damaged[offset] ^= 1
         (copy / oldest.name).write_bytes(damaged)
-        with pytest.raises(JournalDamaged) as caught:
+        with pytest.raises(JournalCorrupt) as caught:
             opened(copy, (0, 1))
         assert caught.value.file == copy / oldest.name
         shutil.rmtree(copy)
@@ -647,7 +647,7 @@ def test_check_finds_no_corruption_in_an_intact_or_torn_journal_and_reports_a_mi
 def test_records_of_a_shard_that_is_not_held_here_are_refused(tmp_path: Path) -> None:
     journal = opened(tmp_path, (0, 1))
     journal.close()
-    with pytest.raises(JournalDamaged, match="shard 1"):
+    with pytest.raises(JournalCorrupt, match="shard 1"):
         opened(tmp_path, (0,))
 
 

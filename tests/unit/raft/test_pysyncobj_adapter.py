@@ -13,7 +13,7 @@ from respkv.fileio.disk import Disk
 from respkv.raft import pysyncobj_adapter
 from respkv.raft.clock import Timing
 from respkv.raft.journal import Journal
-from respkv.raft.pysyncobj_adapter import Core
+from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
 
 PRIVATE = re.compile(r"\b_SyncObj__\w+|\b_poller\b|\b_onTick\b|\b_onMessageReceived\b|\b_onNode\w+|\b_RAFT_STATE\b")
 
@@ -45,7 +45,7 @@ def test_an_object_of_the_library_that_lacks_a_field_we_use_is_refused(
     journal = Journal.open(tmp_path, [0], segment_bytes=1 << 16, disk=Disk())
     monkeypatch.setattr(pysyncobj_adapter, "FIELDS", (*pysyncobj_adapter.FIELDS, "_SyncObj__renamed"))
     with pytest.raises(RuntimeError, match="lacks _SyncObj__renamed"):
-        Core("a", [], journal.logs[0], 0, Timing(), 0.0)
+        PySyncObjAdapter("a", [], journal.logs[0], 0, Timing(), 0.0)
     journal.close()
 
 

@@ -21,10 +21,10 @@ from respkv.raft.follower import Follower
 from respkv.raft.group import Group
 from respkv.raft.log import ShardLog
 from respkv.raft.messages import ACK
-from respkv.raft.pysyncobj_adapter import Core
+from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
 from respkv.raft.replication import Replicator
-from respkv.shard.handle import Proposer
-from respkv.shard.pipeline.inflight import Outcomes
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.inflight import InFlightBatches
 from tests.support.raft_world import World
 from tests.support.worlds import applied
 from tests.unit.raft import test_group, test_group_elections, test_group_flow
@@ -95,7 +95,7 @@ def a_restart_has_the_members_of_the_map_whatever_is_in_the_journal(make: Make) 
 
 
 def library_sends(patch: Patch) -> None:
-    patch.delattr(Core, "_SyncObj__sendAppendEntries")
+    patch.delattr(PySyncObjAdapter, "_SyncObj__sendAppendEntries")
     patch.setattr(Replicator, "feed", lambda self: self._core._SyncObj__sendAppendEntries())
 
 
@@ -152,31 +152,31 @@ def exceptions_in_apply_are_swallowed(patch: Patch) -> None:
 
 
 def lost_batches_are_not_resolved(patch: Patch) -> None:
-    patch.setattr(Outcomes, "resolve_older", lambda self, term: None)
-    patch.setattr(Proposer, "tick", lambda self: None)
+    patch.setattr(InFlightBatches, "resolve_older", lambda self, term: None)
+    patch.setattr(ShardHandle, "tick", lambda self: None)
 
 
 def requests_never_time_out(patch: Patch) -> None:
-    patch.setattr(Proposer, "tick", lambda self: None)
+    patch.setattr(ShardHandle, "tick", lambda self: None)
 
 
 def the_commit_index_is_that_of_the_journal(patch: Patch) -> None:
-    def jump_to(self: Core, index: int) -> None:
+    def jump_to(self: PySyncObjAdapter, index: int) -> None:
         self._SyncObj__raftLastApplied = index
         self._SyncObj__raftCommitIndex = self.log.last_index
 
-    patch.setattr(Core, "jump_to", jump_to)
+    patch.setattr(PySyncObjAdapter, "jump_to", jump_to)
 
 
 def commands_go_through_the_librarys_queue(patch: Patch) -> None:
-    configuration = Core._configuration
+    configuration = PySyncObjAdapter._configuration
 
-    def without_batches(self: Core) -> Any:
+    def without_batches(self: PySyncObjAdapter) -> Any:
         conf = configuration(self)
         conf.appendEntriesUseBatch = False
         return conf
 
-    patch.setattr(Core, "_configuration", without_batches)
+    patch.setattr(PySyncObjAdapter, "_configuration", without_batches)
 
     def propose(self: Group, command: bytes) -> int:
         self._applyCommand(command[1:], None)
@@ -212,19 +212,19 @@ def the_library_transfers_leadership(patch: Patch) -> None:
 
 
 def the_library_applies(patch: Patch) -> None:
-    patch.delattr(Core, "_SyncObj__applyLogEntries")
+    patch.delattr(PySyncObjAdapter, "_SyncObj__applyLogEntries")
     patch.setattr(Group, "apply_committed", lambda self: self._SyncObj__applyLogEntries())
 
 
 def members_come_from_the_journal(patch: Patch) -> None:
-    start = Core.__init__
+    start = PySyncObjAdapter.__init__
 
-    def init(self: Core, *args: Any) -> None:
+    def init(self: PySyncObjAdapter, *args: Any) -> None:
         start(self, *args)
         if any(command[:1] == b"\2" for command, _, _ in self.log[1:]):
             self.nodes["d"] = next(iter(self.nodes.values()))
 
-    patch.setattr(Core, "__init__", init)
+    patch.setattr(PySyncObjAdapter, "__init__", init)
 
 
 def no_flow_control(patch: Patch) -> None:

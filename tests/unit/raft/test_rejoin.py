@@ -10,8 +10,8 @@ import pytest
 
 from respkv.raft.group import Clock, Group
 from respkv.raft.identity import Identity
-from respkv.raft.log import Standing
-from respkv.raft.rejoin import Membership
+from respkv.raft.log import VoterStatus
+from respkv.raft.rejoin import VoterRecovery
 from tests.support import raft_world
 from tests.support.forgetful import LOSSES, ForgetfulNode, Trouble
 from tests.support.raft_world import Broken, World
@@ -34,8 +34,8 @@ def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[.
         world.close()
 
 
-def standings(world: World) -> dict[str, Standing]:
-    return {node.name: node.group.log.standing for node in world.nodes.values()}
+def standings(world: World) -> dict[str, VoterStatus]:
+    return {node.name: node.group.log.voter_status for node in world.nodes.values()}
 
 
 def all_vote(world: World) -> bool:
@@ -44,7 +44,7 @@ def all_vote(world: World) -> bool:
 
 def test_a_new_cluster_votes_as_soon_as_its_nodes_have_met(make: Callable[..., World]) -> None:
     world = make()
-    assert set(standings(world).values()) == {Standing.NEW}
+    assert set(standings(world).values()) == {VoterStatus.NEW}
     world.run_until(lambda: all_vote(world), 0.4)
     world.write(b"1")
     world.settle()
@@ -123,7 +123,7 @@ def test_the_term_of_every_other_replica_is_needed_to_bound_a_lost_vote(make: Ca
     lost.lose("journal")
     lost.start()
     world.run(5)
-    assert standings(world)[lost.name] is Standing.STRANGER
+    assert standings(world)[lost.name] is VoterStatus.STRANGER
     assert world.leader() is leader
     silent.start()
     world.run_until(lambda: lost.group.votes, 5)
@@ -144,7 +144,7 @@ def test_a_majority_that_lost_its_state_elects_no_leader(make: Callable[..., Wor
         node.start()
     world.run(30)
     assert world.leaders_now() == []
-    assert sorted(standings(world).values()) == [Standing.VOTER, Standing.LEARNER, Standing.LEARNER]
+    assert sorted(standings(world).values()) == [VoterStatus.VOTER, VoterStatus.LEARNER, VoterStatus.LEARNER]
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -164,14 +164,14 @@ def test_no_loss_of_a_minority_loses_a_committed_entry(make: Callable[..., World
     assert {node.history[-1] for node in world.nodes.values()} == {world.leader().history[-1]}
 
 
-def _believe_at_once(self: Membership) -> None:
-    if self.standing is Standing.LEARNER:
-        self._group.log.stand(Standing.VOTER)
+def _believe_at_once(self: VoterRecovery) -> None:
+    if self.voter_status is VoterStatus.LEARNER:
+        self._group.log.set_voter_status(VoterStatus.VOTER)
 
 
 MUTATIONS: dict[str, tuple[type, str, Any]] = {
-    "a learner is a voter at once": (Membership, "_check_target", _believe_at_once),
-    "a learner may vote": (Group, "votes", property(lambda self: self.log.standing <= Standing.LEARNER)),
+    "a learner is a voter at once": (VoterRecovery, "_check_target", _believe_at_once),
+    "a learner may vote": (Group, "votes", property(lambda self: self.log.voter_status <= VoterStatus.LEARNER)),
     "every life is known": (Identity, "met", lambda self, shard, node: None),
 }
 

@@ -15,7 +15,7 @@ from respkv.raft.segment import (
     MAGIC,
     RECORD,
     Head,
-    JournalDamaged,
+    JournalCorrupt,
     encode_frame,
     list_segments,
     scan,
@@ -127,7 +127,7 @@ def test_a_flipped_bit_in_a_frame_known_to_be_synced_is_refused_with_file_and_of
     for offset in range(len(first), len(first) + len(second)):
         path = write(tmp_path, 1, first, second, third, pad=64)
         flip(path, offset, bit=offset % 8)
-        with pytest.raises(JournalDamaged) as caught:
+        with pytest.raises(JournalCorrupt) as caught:
             scan(tmp_path)
         assert (caught.value.file, caught.value.offset) == (path, len(first))
         assert str(path) in str(caught.value)
@@ -154,7 +154,7 @@ def test_corruption_at_the_end_of_a_segment_is_proved_by_the_next_one(tmp_path: 
     path = write(tmp_path, 1, first, second)
     write(tmp_path, 2, *laid_out(2, (3, 2, []), fresh=False))
     flip(path, len(first) + 40)
-    with pytest.raises(JournalDamaged) as caught:
+    with pytest.raises(JournalCorrupt) as caught:
         scan(tmp_path)
     assert caught.value.file == path
 
@@ -199,7 +199,7 @@ def test_the_salt_of_the_oldest_segment_proves_corruption_in_a_later_header(tmp_
         for offset in range(HEAD_BYTES):
             flip(write(tmp_path, 2, *parts), offset)
             if synced == 3:
-                with pytest.raises(JournalDamaged, match="frame 3 is corrupt"):
+                with pytest.raises(JournalCorrupt, match="frame 3 is corrupt"):
                     scan(tmp_path)
             else:
                 assert sequences(tmp_path) == [1, 2]
@@ -209,7 +209,7 @@ def test_the_salt_of_the_oldest_segment_proves_corruption_in_a_later_header(tmp_
 def test_files_of_an_unsupported_earlier_format_are_refused(tmp_path: Path) -> None:
     rest = struct.pack("<QQQ", 0, 1, 0)
     write(tmp_path, 1, b"RJF1" + struct.pack("<I", crc32(rest)) + rest, size=4096)
-    with pytest.raises(JournalDamaged, match="offset 0: the oldest segment lacks a valid header RKVJRNL3"):
+    with pytest.raises(JournalCorrupt, match="offset 0: the oldest segment lacks a valid header RKVJRNL3"):
         scan(tmp_path)
 
 
@@ -231,12 +231,12 @@ def test_a_corrupt_header_or_first_frame_of_the_oldest_segment_is_refused(tmp_pa
     for offset in range(HEAD_BYTES + FRAME.size):
         path = write(tmp_path, 1, *laid_out(1, (1, 0, []), fresh=True))
         flip(path, offset)
-        with pytest.raises(JournalDamaged, match="first frame" if offset >= HEAD_BYTES else "head"):
+        with pytest.raises(JournalCorrupt, match="first frame" if offset >= HEAD_BYTES else "head"):
             scan(tmp_path)
 
 
 def test_a_missing_segment_in_the_middle_is_refused(tmp_path: Path) -> None:
     write(tmp_path, 1, *laid_out(1, (1, 0, []), fresh=True))
     write(tmp_path, 3, *laid_out(3, (3, 2, []), fresh=False))
-    with pytest.raises(JournalDamaged, match="frame 2"):
+    with pytest.raises(JournalCorrupt, match="frame 2"):
         scan(tmp_path)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from respkv.resp.lone import lone_command
+from respkv.resp.lone import single_command
 
 GET = b"*2\r\n$3\r\nGET\r\n$3\r\nkey\r\n"
 SET = b"*3\r\n$3\r\nSET\r\n$3\r\nkey\r\n$5\r\nvalue\r\n"
@@ -16,20 +16,20 @@ def command(count: int) -> bytes:
 
 def test_commands_of_two_to_nine_arguments_are_parsed() -> None:
     for count in range(2, 10):
-        assert lone_command(command(count)) == [b"x" * size for size in range(count)]
-    assert lone_command(command(1)) is None
-    assert lone_command(command(10)) is None
-    assert lone_command(GET) == [b"GET", b"key"]
-    assert lone_command(SET) == [b"SET", b"key", b"value"]
-    assert lone_command(b"*2\r\n$3\r\nGET\r\n$0\r\n\r\n") == [b"GET", b""]
+        assert single_command(command(count)) == [b"x" * size for size in range(count)]
+    assert single_command(command(1)) is None
+    assert single_command(command(10)) is None
+    assert single_command(GET) == [b"GET", b"key"]
+    assert single_command(SET) == [b"SET", b"key", b"value"]
+    assert single_command(b"*2\r\n$3\r\nGET\r\n$0\r\n\r\n") == [b"GET", b""]
 
 
 @pytest.mark.parametrize("whole", [GET, SET, command(4), command(9)])
 def test_missing_or_extra_bytes_are_left_to_the_general_parser(whole: bytes) -> None:
     for end in range(len(whole)):
-        assert lone_command(whole[:end]) is None
+        assert single_command(whole[:end]) is None
     for extra in (b"\r", b"\n", b"\r\n", b"*", whole):
-        assert lone_command(whole + extra) is None
+        assert single_command(whole + extra) is None
 
 
 @pytest.mark.parametrize(
@@ -50,4 +50,4 @@ def test_missing_or_extra_bytes_are_left_to_the_general_parser(whole: bytes) -> 
     ],
 )
 def test_a_header_that_does_not_match_its_data_is_left_to_the_general_parser(data: bytes) -> None:
-    assert lone_command(data) is None
+    assert single_command(data) is None

@@ -10,7 +10,7 @@ import pytest
 
 from respkv import errors
 from respkv.commands.core.table import COMMANDS
-from respkv.reply import LongBulk
+from respkv.reply import LargeBulk
 from respkv.resp.limits import Limits
 from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
 from respkv.server.clients.connection import Connection
@@ -86,7 +86,7 @@ def test_a_large_reply_to_an_unpipelined_command_is_written_in_chunks(writer: Re
     client, batch = connect(writer), CrossClientBatch()
     batch.add(client, [b"GETDEL", b"a"])
     batch.replies.append(b"")
-    batch.put(0, LongBulk(4, [b"lo", b"ng"]))
+    batch.put(0, LargeBulk(4, [b"lo", b"ng"]))
     batch.done()
     assert (client.flush_scheduled, writer.posted) == (True, [])
     assert b"".join(batch.encoded_for(client)) == b"$4\r\nlong\r\n"  # type: ignore[arg-type]

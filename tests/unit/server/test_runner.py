@@ -12,7 +12,7 @@ import pytest
 from respkv import errors
 from respkv.cluster.slots import SLOTS, slot_of
 from respkv.commands.core.table import COMMANDS, Growth
-from respkv.keyspace.values import InDoubt
+from respkv.keyspace.values import ReadNeedsLog
 from respkv.raft.clock import Clock
 from respkv.reply import OK, RespError
 from respkv.resp.limits import Limits
@@ -31,7 +31,7 @@ from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import COSTLY_S, Timekeeper
 from respkv.server.routing import SlotRouter
 from respkv.server.server import drop_connection
-from respkv.shard.pipeline.batcher import Batcher, Nobody
+from respkv.shard.pipeline.batcher import Batcher, DiscardingCaller
 from respkv.storage.cache import ReadCache
 from respkv.storage.errors import Damaged
 
@@ -309,7 +309,7 @@ def test_a_read_that_cannot_be_answered_immediately_leaves_the_batched_route(
 ) -> None:
     key = b"\0a" if what == "reserved" else b"a"
     client, shard = world.client(), world.shard(key)
-    found = {"corruption": Damaged(cast("Any", "f"), 0, ""), "needs log": False if name == b"GET" else InDoubt()}
+    found = {"corruption": Damaged(cast("Any", "f"), 0, ""), "needs log": False if name == b"GET" else ReadNeedsLog()}
     shard.stored[key] = found.get(what, b"1")
     if what == "no lease":
         shard.lease.lease_until = Clock.now() - 1
@@ -445,7 +445,7 @@ def test_plain_sets_keep_their_order_relative_to_other_writes(world: World) -> N
     shard = world.shard(b"a")
     first.data_received(put(b"a", b"1"))
     world.runner.run_arrived()
-    shard.write(Nobody(), 0, [b"INCR", b"a"])
+    shard.write(DiscardingCaller(), 0, [b"INCR", b"a"])
     last.data_received(put(b"a", b"2"))
     other.data_received(put(b"a", b"3"))
     world.runner.run_arrived()

@@ -13,7 +13,7 @@ from respkv.reply import RespError
 from respkv.shard.pipeline.admission import Refusal, growth_of_runs, reduce, strictest
 from respkv.shard.pipeline.batcher import Caller, ClientBatch
 from respkv.shard.protocol.operations import EVICT_OP, EXPIRE_OP, SYSTEM_OP, growth_of
-from respkv.shard.protocol.runs import BY_OP, LongPut, Ops, Puts
+from respkv.shard.protocol.runs import BY_OP, LargePut, Ops, Puts
 from respkv.shard.protocol.transaction import WATCH_OP, exec_args
 
 DEL, EXPIRE, INCR, GET = [b"DEL", b"k"], [b"EXPIRE", b"k", b"9"], [b"INCR", b"k"], [b"GET", b"k"]
@@ -47,7 +47,7 @@ def test_growth_is_that_of_the_worst_command(args: list[bytes], growth: Growth) 
 
 def test_plain_sets_add_data() -> None:
     assert growth_of_runs([Ops([DEL]), PUTS]) is Growth.ADDS
-    assert growth_of_runs([LongPut(0, b"k", 1 << 20)]) is Growth.ADDS
+    assert growth_of_runs([LargePut(0, b"k", 1 << 20)]) is Growth.ADDS
     assert growth_of_runs([]) is Growth.NONE
 
 
@@ -82,7 +82,7 @@ def batch_of(client: Client, runs: list[Any]) -> ClientBatch:
 def test_a_refused_batch_sheds_its_fastest_growing_commands_until_none_would_remain() -> None:
     client = Client()
     again = Ops([exec_args([], [DEL])])
-    batch = batch_of(client, [PUTS, Ops([DEL, INCR, RENAME]), LongPut(0, b"k", 3), again, Ops([GET])])
+    batch = batch_of(client, [PUTS, Ops([DEL, INCR, RENAME]), LargePut(0, b"k", 3), again, Ops([GET])])
     batch.body = [b"abc"]
     assert reduce(batch, ERROR)
     assert batch.runs == [Ops([DEL, RENAME]), again, Ops([GET])]

@@ -10,11 +10,11 @@ import pytest
 
 from respkv import errors
 from respkv.reply import OK, RespError
-from respkv.shard.protocol.runs import LongPut, Ops
+from respkv.shard.protocol.runs import LargePut, Ops
 from tests.support.one_leader import Leader, leading, puts
 
 LIMIT_BYTES = 20_000
-REFUSED = errors.too_much_at_once(LIMIT_BYTES)
+REFUSED = errors.batch_too_large(LIMIT_BYTES)
 BIT = 8_000 * 8 - 1  # the last bit of 8,000 bytes
 
 
@@ -66,7 +66,7 @@ def test_a_value_overwritten_in_the_same_entry_does_not_count(leader: Leader, ag
 def test_a_value_overwritten_by_a_plain_set_does_not_count(leader: Leader, long: bool) -> None:
     grow: Any = Ops([[b"SETBIT", b"k", b"%d" % BIT, b"1"]])
     if long:
-        replies = leader.apply(*[grow, LongPut(0, b"k", 5)] * 50, body=(b"short",) * 50)
+        replies = leader.apply(*[grow, LargePut(0, b"k", 5)] * 50, body=(b"short",) * 50)
     else:
         replies = leader.apply(*[grow, puts(b"k", b"short")] * 50)
     assert replies == [0] * 50
@@ -81,7 +81,7 @@ def test_pre_encoded_records_neither_count_nor_free_space(leader: Leader) -> Non
         same.keys += same.keys
         same.sizes += same.sizes
         same.records += same.records
-    big, body = LongPut(0, b"big", 50_000), (bytes(50_000),)
+    big, body = LargePut(0, b"big", 50_000), (bytes(50_000),)
     bit = Ops([[b"SETBIT", b"same", b"%d" % BIT, b"1"]])
     replies = leader.apply(big, bit, same, *grow, grow[0], puts(b"behind", b"1"), body=body)
     assert replies == [0, 0, 0, 0, REFUSED]

@@ -12,8 +12,8 @@ from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.reply import NULL_ARRAY, RespError
 from respkv.shard.pipeline.admission import reduce
-from respkv.shard.pipeline.batcher import Batcher, Nobody
-from respkv.shard.pipeline.blocked import Blocked
+from respkv.shard.pipeline.batcher import Batcher, DiscardingCaller
+from respkv.shard.pipeline.blocked import BlockedClients
 from respkv.shard.protocol.blocking import BLOCK_OP, WAITING, WITHDRAW_OP
 from respkv.shard.protocol.operations import growth_of
 from respkv.shard.protocol.runs import AS_OP, Ops, sent_by
@@ -32,14 +32,14 @@ class Follower(Batcher):
     def __init__(self) -> None:
         super().__init__(lambda: 0.0)
         self.replies: list[Any] = []
-        self.blocked = Blocked(0, "n2", self, LocalState(None), send=lambda peer, message: True)
+        self.blocked = BlockedClients(0, "n2", self, LocalState(None), send=lambda peer, message: True)
 
 
 def test_a_blocking_command_that_is_refused_gets_the_error_and_the_rest_of_its_batch_runs() -> None:
     follower = Follower()
     follower.blocked.block(None, 0, BRPOP, follower.replies.append)
     follower.seal().fail(FULL)
-    follower.write(Nobody(), 0, EVAL)  # joins the withdrawal of the blocking command
+    follower.write(DiscardingCaller(), 0, EVAL)  # joins the withdrawal of the blocking command
     batch = follower.seal()
     reduce(batch, FULL)
     batch.applied([None] * len(batch.sinks))
@@ -50,7 +50,7 @@ def test_a_blocking_command_that_is_refused_gets_the_error_and_the_rest_of_its_b
 def test_a_pop_that_stays_in_the_batch_delivers_its_element_although_a_set_was_refused() -> None:
     follower = Follower()
     follower.blocked.block(None, 0, BRPOP, follower.replies.append)
-    follower.write(Nobody(), 0, [b"INCR", b"counter"])
+    follower.write(DiscardingCaller(), 0, [b"INCR", b"counter"])
     batch = follower.seal()
     assert reduce(batch, FULL)
     batch.applied([[b"jobs", b"job"]])
@@ -62,7 +62,7 @@ def test_a_waiting_client_times_out_with_nil_while_the_disk_is_full() -> None:
     client = follower.blocked.block(None, 0, BRPOP, follower.replies.append)
     follower.seal().applied([[WAITING, 1, *BRPOP]])
     follower.blocked.give_up(client, NULL_ARRAY)
-    follower.write(Nobody(), 0, [b"DEL", b"key"])
+    follower.write(DiscardingCaller(), 0, [b"DEL", b"key"])
     batch = follower.seal()
     assert reduce(batch, FULL)
     batch.applied([None])

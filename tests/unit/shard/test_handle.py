@@ -132,7 +132,7 @@ def test_the_active_expiry_limit_grows_while_a_backlog_remains(make: Callable[..
     leader.proposer.remove_expired()
     assert taken[:6] == [256, 512, 1024, 2048, 4096, 4096]
     assert taken[-1] == 0
-    assert leader.proposer.expiry_cut == len(taken) - 2
+    assert leader.proposer.expiry_limit_hits == len(taken) - 2
 
 
 @pytest.mark.parametrize("plain", [True, False])

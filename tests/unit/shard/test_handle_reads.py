@@ -11,9 +11,9 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from respkv.keyspace.values import InDoubt
+from respkv.keyspace.values import ReadNeedsLog
 from respkv.raft.messages import ACK
-from respkv.reply import LongBulk, RespError
+from respkv.reply import LargeBulk, RespError
 from respkv.shard.pipeline.forward_server import Forwarded, Responder
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.protocol.large_values import LONG_BYTES
@@ -216,7 +216,7 @@ def test_a_read_that_needs_the_log_is_served_in_order_by_an_entry(
     node = leader if on_leader else world.followers()[0]
 
     def in_doubt(self: Recorder, args: list[bytes]) -> Any:
-        raise InDoubt
+        raise ReadNeedsLog
 
     monkeypatch.setattr(Recorder, "read", in_doubt)
     before = writes(world, leader, [b"1"])
@@ -241,7 +241,7 @@ def test_a_waiting_read_that_needs_the_log_precedes_later_writes_of_its_client(
     def in_doubt(self: Recorder, args: list[bytes]) -> Any:
         if doubts:
             doubts.pop()
-            raise InDoubt
+            raise ReadNeedsLog
         return certain(self, args)
 
     doubts = [True]
@@ -281,7 +281,7 @@ def test_forwarded_reads_do_not_overtake_one_that_needs_the_log(
     def in_doubt_once(self: Recorder, args: list[bytes]) -> Any:
         if doubts:
             doubts.pop()
-            raise InDoubt
+            raise ReadNeedsLog
         return certain(self, args)
 
     monkeypatch.setattr(Recorder, "read", in_doubt_once)
@@ -363,7 +363,7 @@ def test_reads_in_an_entry_with_an_unknown_outcome_are_retried(
     world.settle(0.3)
 
     def in_doubt(self: Recorder, args: list[bytes]) -> Any:
-        raise InDoubt
+        raise ReadNeedsLog
 
     monkeypatch.setattr(Recorder, "read", in_doubt)
     world.intercept = lambda source, target, message: message[0] != ACK
@@ -408,7 +408,7 @@ def test_a_failure_response_carries_no_parts_of_large_values(kind: type[Response
     leadership, send = MagicMock(shard=0), MagicMock()
     leadership.leader.return_value = ("b", 3)
     part = Forwarded(Responder(leadership, ServerHooks(), send), "c", kind, 7, 2)
-    part.put(0, LongBulk(5, [b"value"]))
+    part.put(0, LargeBulk(5, [b"value"]))
     part.fail(b"", "error")  # type: ignore[arg-type]
     part.done()
     send.assert_called_once_with("c", told)

@@ -8,7 +8,7 @@ import pytest
 
 from respkv.cluster.topology import Shard
 from respkv.reply import RespError
-from respkv.shard.handle import Proposer
+from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.messages import FORWARD, FORWARDED, READ, READ_DONE
 from respkv.shard.protocol.runs import Ops, encode_runs
 from tests.support.raft_world import Client
@@ -25,7 +25,7 @@ class NonReplica:
         self.sent: list[tuple[str, Any]] = []
         self.links = {"a", "b", "c"}
         self.woken = 0
-        self.proposer = Proposer(
+        self.proposer = ShardHandle(
             Shard(0, (), ("a", "b", "c")), "x", None, None, send=self._send, wake=self._wake, now=lambda: self.now
         )
 

@@ -6,12 +6,12 @@ from unittest.mock import MagicMock
 
 from respkv import errors
 from respkv.shard.pipeline.batcher import Caller, ClientBatch
-from respkv.shard.pipeline.inflight import LEADERS_MAX, Outcomes
+from respkv.shard.pipeline.inflight import LEADERS_MAX, InFlightBatches
 from respkv.shard.protocol.runs import Ops
 
 
 def test_a_batch_that_outlasts_several_leaders_eventually_fails() -> None:
-    outcomes = Outcomes(MagicMock(), MagicMock(), send=MagicMock(), wake=MagicMock())
+    outcomes = InFlightBatches(MagicMock(), MagicMock(), send=MagicMock(), wake=MagicMock())
     caller = MagicMock(spec=Caller, pending=1)
     batch = ClientBatch([Ops([[b"COPY", b"a", b"b"]])], [(caller, 7)], [caller], b"", 1.0, 0)
     outcomes.add(batch)

@@ -184,7 +184,7 @@ def test_a_last_chunk_without_its_earlier_chunks_is_rejected(make: Callable[...,
 
 
 def test_values_that_do_not_match_their_body_are_rejected() -> None:
-    runs: list[Any] = [shard_long.LongPut(0, b"k", 5)]
+    runs: list[Any] = [shard_long.LargePut(0, b"k", 5)]
     for body in ([b"1234"], [b"123456"], [b"12345", b"6"], []):
         with pytest.raises(ValueError, match=r"large value|belong to no value"):
             list(shard_long.values_of(runs, [memoryview(part) for part in body]))
@@ -370,7 +370,7 @@ def test_a_running_write_finishes_before_its_file_is_closed() -> None:
     async def run() -> None:
         worker = Worker(asyncio.get_running_loop(), "test")
         resumed: list[None] = []
-        apply = shard_long.LongApply(worker.submit, lambda: resumed.append(None), lambda error: None)
+        apply = shard_long.ChunkedApplier(worker.submit, lambda: resumed.append(None), lambda error: None)
         assert not apply.advance(slices)
         started.wait(10)
         threading.Timer(0.05, go_on.set).start()
@@ -389,7 +389,7 @@ def test_dropping_an_entry_between_two_slices_does_not_wait() -> None:
         yield lambda: order.append("written")
 
     order: list[str] = []
-    apply = shard_long.LongApply(shard_long.run_here, lambda: None, lambda error: None)
+    apply = shard_long.ChunkedApplier(shard_long.run_here, lambda: None, lambda error: None)
     apply.drop()
     assert apply.advance(slices)
     apply.drop()

@@ -11,7 +11,7 @@ import pytest
 from respkv.cluster.slots import slot_of
 from respkv.shard.protocol.legacy import Guarded
 from respkv.shard.protocol.operations import EXPIRE_OP
-from respkv.shard.protocol.runs import BY_OP, LongPut, Ops
+from respkv.shard.protocol.runs import BY_OP, LargePut, Ops
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, exec_args
 from respkv.shard.state import legacy
 from respkv.shard.state.machine import Machine
@@ -76,7 +76,7 @@ def test_legacy_entries_compare_watched_keys_by_fingerprint(replicas: list[Leade
 
 def test_chunked_legacy_entries_are_applied_in_slices(replicas: list[Leader]) -> None:
     value = bytes(range(256)) * 8192
-    runs = [LongPut(slot_of(b"long"), b"long", len(value)), puts(b"k", b"1"), ops("STRLEN long", "COPY long copy")]
+    runs = [LargePut(slot_of(b"long"), b"long", len(value)), puts(b"k", b"1"), ops("STRLEN long", "COPY long copy")]
     body = [memoryview(value)[: 1 << 20], memoryview(value)[1 << 20 :]]
     for replica in replicas:
         machine: Machine = replica.machine

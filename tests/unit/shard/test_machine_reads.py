@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from respkv.keyspace.values import InDoubt
+from respkv.keyspace.values import ReadNeedsLog
 from respkv.shard.protocol.transaction import WATCH_OP, exec_args
 from tests.support.one_leader import Leader, leading
 
@@ -29,7 +29,7 @@ def test_a_key_expired_only_by_the_local_clock_is_read_through_the_log(leader: L
     leader.now_ms += 19
     leader.machine.read(args)
     leader.now_ms += 1
-    with pytest.raises(InDoubt):
+    with pytest.raises(ReadNeedsLog):
         leader.machine.read(args)
     leader("SET unrelated 1")
     leader.machine.read(args)
@@ -37,7 +37,7 @@ def test_a_key_expired_only_by_the_local_clock_is_read_through_the_log(leader: L
 
 def test_a_key_read_as_expired_is_not_alive_for_an_entry_in_flight(leader: Leader) -> None:
     leader.now_ms += 20
-    with pytest.raises(InDoubt):
+    with pytest.raises(ReadNeedsLog):
         leader.machine.read([b"GET", b"k"])
     leader.now_ms -= 1
     assert leader("EXPIRE k 1") == [1]

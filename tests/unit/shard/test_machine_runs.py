@@ -14,7 +14,7 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.events import EXPIRED, GENERIC, MISS, STRING, Event, Observer
 from respkv.keyspace.usage import Frequency
 from respkv.reply import OK
-from respkv.shard.state.executor import CommandHitCorruption, EndedCommand
+from respkv.shard.state.executor import CommandAborted, CommandHitCorruption
 from tests.support.one_leader import Leader, damage, leading, ops, puts
 
 
@@ -132,7 +132,7 @@ def test_a_bug_in_a_command_fails_only_that_command(leader: Leader, monkeypatch:
 
     monkeypatch.setitem(COMMANDS, b"APPEND", replace(COMMANDS[b"APPEND"], fn=faulty))
     before = seen(leader)
-    with pytest.raises(EndedCommand, match="internal error") as ended:
+    with pytest.raises(CommandAborted, match="internal error") as ended:
         leader.run(ops("INCR n"), puts(b"plain", b"1"), ops("GET n", "APPEND short x", "INCR n"))
     assert ended.value.position == 2
     assert seen(leader) == before

@@ -235,7 +235,7 @@ def test_a_wish_for_a_verification_that_is_repeated_while_it_runs_is_met_by_it(r
         return verify()
 
     def wish() -> None:
-        if not replica.maintenance.verified_lately:
+        if not replica.maintenance.recently_verified:
             replica.maintenance.verify_wanted = True
 
     write(replica, 2 * (64 << 10) // FRAME_BYTES)
@@ -246,7 +246,7 @@ def test_a_wish_for_a_verification_that_is_repeated_while_it_runs_is_met_by_it(r
     for _ in range(3):
         keep_up(replica)
     assert begun == 1
-    assert replica.maintenance.verified_lately
+    assert replica.maintenance.recently_verified
 
 
 def test_a_verification_that_finds_damage_has_met_the_wish_but_verified_nothing(
@@ -263,4 +263,4 @@ def test_a_verification_that_finds_damage_has_met_the_wish_but_verified_nothing(
     keep_up(replica)
     assert found
     assert not replica.maintenance.verify_wanted
-    assert not replica.maintenance.verified_lately
+    assert not replica.maintenance.recently_verified

@@ -14,13 +14,13 @@ from respkv.raft import messages
 from respkv.raft import validation as raft_validation
 from respkv.raft.chunking import LAST, PIECE
 from respkv.raft.log import NO_OP, ShardLog
-from respkv.reply import LongBulk, OrderedSet, Pairs, RespError, Simple, Verbatim
+from respkv.reply import LargeBulk, OrderedSet, Pairs, RespError, Simple, Verbatim
 from respkv.shard.protocol import messages as shard_messages
 from respkv.shard.protocol import validation
 from respkv.shard.protocol.entry import Origin, Written, encode_entry, encode_replies
 from respkv.shard.protocol.legacy import Guarded
 from respkv.shard.protocol.operations import EXPIRE_OP
-from respkv.shard.protocol.runs import LongPut, Ops, Puts, encode_runs
+from respkv.shard.protocol.runs import LargePut, Ops, Puts, encode_runs
 from respkv.shard.protocol.transaction import EXEC_OP, Watched, exec_args
 from respkv.shard.state.machine import Machine
 from respkv.storage.batch import CLEAR_FIELD, TOMBSTONE_FIELD
@@ -141,7 +141,7 @@ def test_invalid_commands_are_rejected(runs: bytes) -> None:
 
 
 def test_valid_commands_pass() -> None:
-    runs = [puts(), Ops([[b"INCR", b"n"], [EXPIRE_OP, b"a"], [b"GET", b"a"], TRANSACTION]), LongPut(1, b"k", 5)]
+    runs = [puts(), Ops([[b"INCR", b"n"], [EXPIRE_OP, b"a"], [b"GET", b"a"], TRANSACTION]), LargePut(1, b"k", 5)]
     assert validation.checked_runs(encode_runs(runs), [b"12", b"345"], Machine.can_run) == runs
     for body in ([b"12"], [b"123456"], []):
         with pytest.raises(BadMessage):
@@ -233,11 +233,11 @@ def old_head(*runs: Any) -> bytes:
         (HEAD, [bytes(70), bytes(30)], True),
         (HEAD, [bytes(70), bytes(31)], False),
         (HEAD, [bytes(70)], False),
-        (old_head(LongPut(7, b"k", 5)), [b"12", b"345"], True),
-        (old_head(LongPut(7, b"k", 5)), [b"12", b"3456"], False),
-        (old_head(LongPut(7, b"k", 5)), [b"12"], False),
-        (old_head(LongPut(7, b"k", 2)), [b"12", b"345"], False),
-        (old_head(LongPut(7, b"k", 1), Ops([[b"QUIT"]])), [b"1"], False),
+        (old_head(LargePut(7, b"k", 5)), [b"12", b"345"], True),
+        (old_head(LargePut(7, b"k", 5)), [b"12", b"3456"], False),
+        (old_head(LargePut(7, b"k", 5)), [b"12"], False),
+        (old_head(LargePut(7, b"k", 2)), [b"12", b"345"], False),
+        (old_head(LargePut(7, b"k", 1), Ops([[b"QUIT"]])), [b"1"], False),
         (b"rubbish", [b"1"], False),
     ],
 )
@@ -270,7 +270,7 @@ def test_an_append_that_does_not_continue_the_log_is_not_a_bad_message() -> None
     [
         [0, None], [0, b"OK"], [0, ["text"]], [0, [[[{b"a": "text"}]]]], [0, [Simple(b"a\r\nb")]],
         [0, [Verbatim(b"", b"")]], [0, [Pairs([(b"a", "text")])]], [0, [OrderedSet(["text"])]],
-        [0, [LongBulk(3, [])]], [0, [b"x"], [b"parts"]], [1, []], [1, ["n1"]], [1, [1, 2]], [2, None], [2, b"ERR"],
+        [0, [LargeBulk(3, [])]], [0, [b"x"], [b"parts"]], [1, []], [1, ["n1"]], [1, [1, 2]], [2, None], [2, b"ERR"],
         [3, None], [-1, None], [True, None],
     ],
     ids=lambda outcome: re.sub(" at 0x.*?>", ">", repr(outcome)),
@@ -284,4 +284,4 @@ def test_valid_responses_pass() -> None:
     replies = [b"x", 1, None, [Simple(b"OK"), {b"a": 1.5}, Pairs([(b"a", 1.5)]), OrderedSet([b"a"])]]
     for outcome in ([0, replies], [1, None], [1, ["n1", 4]], [2, RespError("X")]):
         shard_messages.parse([shard_messages.FORWARDED, 0, 1, *outcome])
-    shard_messages.parse([shard_messages.READ_DONE, 0, 1, 0, [LongBulk(5, [])], [b"par", b"ts"]])
+    shard_messages.parse([shard_messages.READ_DONE, 0, 1, 0, [LargeBulk(5, [])], [b"par", b"ts"]])

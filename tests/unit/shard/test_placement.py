@@ -15,13 +15,13 @@ LONG = ceil(QUIET_S / SAMPLE_EVERY_S)
 class Leader:
     """A replica that leads, and looks as often as it may."""
 
-    def __init__(self, node: str, giver: str | None = None) -> None:
+    def __init__(self, node: str, transferred_by: str | None = None) -> None:
         self.now = 100.0
         self.placement = Placement(REPLICAS)
-        self.lead(node, giver)
+        self.lead(node, transferred_by)
 
-    def lead(self, node: str, giver: str | None = None) -> None:
-        self.placement.begin(node, giver, self.now)
+    def lead(self, node: str, transferred_by: str | None = None) -> None:
+        self.placement.begin(node, transferred_by, self.now)
 
     def sample(self, times: int = 1, **asked: int) -> str:
         """`asked` are commands per second; the home after so many looks."""

@@ -15,10 +15,10 @@ from respkv.cluster.topology import Shard
 from respkv.config import Config, load
 from respkv.fileio.disk import Disk
 from respkv.raft.journal import ForeignJournal, Journal, JournalInUse
-from respkv.raft.log import Standing
-from respkv.raft.segment import JournalDamaged
+from respkv.raft.log import VoterStatus
+from respkv.raft.segment import JournalCorrupt
 from respkv.shard.pipeline.batcher import Caller
-from respkv.shard.replica.repair import StartError, open_journal, put_aside
+from respkv.shard.replica.repair import StartError, open_journal, quarantine_directory
 from tests.unit.storage.test_disk_faults import lay_out, make_replica
 
 ALONE = Shard(0, (0,), ("n1",))
@@ -30,10 +30,10 @@ def config_of(root: Path) -> Config:
 
 
 def test_an_empty_directory_begins_new_among_others_and_as_a_voter_alone(tmp_path: Path) -> None:
-    for name, shard, standing in (("a", ALONE, Standing.VOTER), ("b", MEMBER, Standing.NEW)):
+    for name, shard, voter_status in (("a", ALONE, VoterStatus.VOTER), ("b", MEMBER, VoterStatus.NEW)):
         for _ in range(2):
             journal = open_journal(config_of(tmp_path / name), [shard], Disk())
-            assert journal.logs[0].standing is standing
+            assert journal.logs[0].voter_status is voter_status
             journal.close()
 
 
@@ -41,7 +41,7 @@ def test_a_node_alone_refuses_a_damaged_or_missing_journal_and_names_file_and_of
     lay_out(tmp_path / "damaged", "journal")
     file = next((tmp_path / "damaged" / "journal").glob("*.journal"))
     before = file.read_bytes()
-    with pytest.raises(JournalDamaged, match=f"{file}: offset 0"):
+    with pytest.raises(JournalCorrupt, match=f"{file}: offset 0"):
         open_journal(config_of(tmp_path / "damaged"), [ALONE], Disk())
     assert file.read_bytes() == before
     lay_out(tmp_path / "missing", "segments")
@@ -95,14 +95,14 @@ def test_the_newest_damaged_copy_is_kept_and_none_where_there_is_no_room(
     for content in ("first", "second"):
         (tmp_path / "shard-0").mkdir()
         (tmp_path / "shard-0" / "file").write_text(content)
-        put_aside(tmp_path / "shard-0", 0, Disk())
+        quarantine_directory(tmp_path / "shard-0", 0, Disk())
     (kept,) = tmp_path.iterdir()
     assert kept.name.startswith("shard-0.damaged-")
     assert (kept / "file").read_text() == "second"
     (tmp_path / "shard-0").mkdir()
     (tmp_path / "shard-0" / "file").write_text("third")
     monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=0))
-    put_aside(tmp_path / "shard-0", 0, Disk())
+    quarantine_directory(tmp_path / "shard-0", 0, Disk())
     assert list(tmp_path.iterdir()) == []
 
 

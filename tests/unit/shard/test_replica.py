@@ -18,7 +18,7 @@ from respkv.config import Config, load
 from respkv.fileio.disk import Disk
 from respkv.keyspace.system import LAYOUT
 from respkv.raft.journal import Journal
-from respkv.raft.log import Standing
+from respkv.raft.log import VoterStatus
 from respkv.raft.messages import (
     APPEND,
     SNAPSHOT_ACK,
@@ -183,7 +183,7 @@ def test_a_snapshot_that_comes_damaged_is_asked_for_again(
     replica.receive("n2", SnapshotBegin(SNAPSHOT_BEGIN, 0, 5, 1, 3, 1, [[file.name, len(data)]]))
     replica.receive("n2", SnapshotChunk(SNAPSHOT_CHUNK, 0, 5, 0, 0, 0, data))
     replica.receive("n2", SnapshotEnd(SNAPSHOT_END, 0, 5, 1))
-    assert replica.group.log.standing is Standing.LEARNER
+    assert replica.group.log.voter_status is VoterStatus.LEARNER
     assert (replica.engine.applied, replica.repairs, replica.damage) == (0, 1, None)
 
 
@@ -195,11 +195,11 @@ def test_the_upkeep_removes_a_snapshot_that_has_become_pointless(
     monkeypatch.setattr(replica.receiver, "outrun", asked.append)
     monkeypatch.setattr(replica.cleanup, "start", lambda: None)
     monkeypatch.setattr(replica.maintenance, "start", lambda: None)
-    replica.start_upkeep()
+    replica.start_maintenance()
     assert asked == [replica.group.applied]
 
 
-class Leading:
+class LeaderRole:
     """The group of a leader on n1 that can hand over to n2."""
 
     leader = True
@@ -233,13 +233,24 @@ class Leading:
         (lambda replica, group: replica.placement.begin("n1", "n2", 95.0), []),
         (lambda replica, group: setattr(replica, "leading", SimpleNamespace(is_suspended=True)), []),
     ],
-    ids=["none", "no link", "learner", "lag", "transfer", "no leader", "damage", "led for long enough", "giver", "run"],
+    ids=[
+        "none",
+        "no link",
+        "learner",
+        "lag",
+        "transfer",
+        "no leader",
+        "damage",
+        "led for long enough",
+        "transferred_by",
+        "run",
+    ],
 )
 def test_leadership_is_handed_to_where_it_belongs_if_nothing_speaks_against_it(
     config: Config, make_replica: Callable[..., Replica], hindrance: Callable[..., None], handed_to: list[str]
 ) -> None:
     replica: Any = make_replica(Journal.open(config.dir / "journal", [0]), ("n2", "n1", "n3"))
-    replica.group = group = Leading()
+    replica.group = group = LeaderRole()
     replica._now = lambda: 100.0
     hindrance(replica, group)
     for _ in range(2):
@@ -254,7 +265,7 @@ def test_leadership_goes_to_the_clients_but_a_node_that_refuses_writes_keeps_it_
     config: Config, make_replica: Callable[..., Replica], asked_at: str, refuses: bool, handed_to: list[str]
 ) -> None:
     replica: Any = make_replica(Journal.open(config.dir / "journal", [0]), ("n2", "n1", "n3"))
-    replica.group = group = Leading()
+    replica.group = group = LeaderRole()
     replica.proposer.refusal = errors.misconf("no disk") if refuses else None
     replica.placement.begin("n1", None, 100.0)
     for second in range(101, 104):
@@ -303,11 +314,11 @@ def test_a_repair_hands_leadership_over_and_only_a_stop_takes_it_no_more(
     config: Config, make_replica: Callable[..., Replica]
 ) -> None:
     replica: Any = make_replica(Journal.open(config.dir / "journal", [0]), ("n1", "n2", "n3"))
-    replica.group = group = Leading()
+    replica.group = group = LeaderRole()
     elections: Any = SimpleNamespace(stands=True)
-    elections.stand_aside = lambda: setattr(elections, "stands", False)
+    elections.decline_leadership = lambda: setattr(elections, "stands", False)
     group.elections = elections  # type: ignore[attr-defined]
     replica._prepare_repair()
     assert (group.handed_to, elections.stands) == (["n2"], True)
-    replica.step_aside()
+    replica.prepare_shutdown()
     assert (group.handed_to, elections.stands) == (["n2", "n2"], False)

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from respkv import reply_limit
-from respkv.reply import OK, LongBulk, OrderedSet, PairMap, Pairs, RespError
+from respkv.reply import OK, LargeBulk, OrderedSet, PairMap, Pairs, RespError
 from respkv.reply_limit import backlog_full, size_of, too_large
 from respkv.shard.pipeline.backlog import Backlog, RunBudget
-from respkv.shard.pipeline.batcher import ClientBatch, Nobody
+from respkv.shard.pipeline.batcher import ClientBatch, DiscardingCaller
 from respkv.shard.protocol.runs import Ops
-from respkv.shard.state.executor import EndedCommand
+from respkv.shard.state.executor import CommandAborted
 from tests.support.one_leader import Leader, ops, transaction
 from tests.support.one_shard import OneShard
 
@@ -105,7 +105,7 @@ def leader(tmp_path: Path) -> Iterator[Leader]:
 
 def test_every_kind_of_reply_is_measured() -> None:
     text = b"x" * 5000
-    kinds: list[Any] = [text, [[text]], {b"": text}, OrderedSet([text]), Pairs([(text, 1.0)]), LongBulk(5000, [])]
+    kinds: list[Any] = [text, [[text]], {b"": text}, OrderedSet([text]), Pairs([(text, 1.0)]), LargeBulk(5000, [])]
     for reply in (*kinds, PairMap([(b"", [[b"", [text]]])])):
         assert 5000 <= size_of(reply) < 5300
     assert size_of([None] * LIMIT) > LIMIT
@@ -130,7 +130,7 @@ def test_commands_stop_loading_values_at_the_limit(tmp_path: Path) -> None:
 @pytest.mark.parametrize("line", WRITES, ids=short)
 def test_a_write_is_rolled_back(leader: Leader, line: str) -> None:
     before = leader.digest()
-    with pytest.raises(EndedCommand) as ended:
+    with pytest.raises(CommandAborted) as ended:
         leader("INCR n", line)
     assert (ended.value.position, ended.value.reply) == (1, too_large())
     assert leader.digest() == before
@@ -142,7 +142,7 @@ def test_a_transaction_counts_as_one_reply(leader: Leader) -> None:
     assert leader.read(transaction([], *reads).commands[0]) == too_large()
     before = leader.digest()
     for wait_queues in ([*reads, "DEL string"], ["LPOP list"] * 20, ["DEL string", "LRANGE list 0 -1"]):
-        with pytest.raises(EndedCommand):
+        with pytest.raises(CommandAborted):
             leader.exec([], *wait_queues)
     assert leader.digest() == before
 
@@ -159,7 +159,7 @@ def test_a_stream_entry_that_could_not_be_read_is_not_stored(leader: Leader) -> 
     assert [entry[0] for entry in leader.read([b"XRANGE", b"new", b"-", b"+"])] == [added]
 
 
-class Sender(Nobody):
+class Sender(DiscardingCaller):
     def __init__(self, name: str) -> None:
         super().__init__()
         self.name = name
@@ -187,7 +187,7 @@ def test_undelivered_replies_count_against_the_budget(leader: Leader, monkeypatc
     monkeypatch.setattr(Backlog, "undelivered_bytes", lambda self, client: LIMIT)
     commands = ops("INCR n", "GETDEL string")
     run = partial(leader.machine.run, admit=RunBudget([batch_of("slow", commands)], Backlog()).admit)
-    with pytest.raises(EndedCommand) as ended:
+    with pytest.raises(CommandAborted) as ended:
         run(leader.now_ms, [commands])
     assert (ended.value.position, ended.value.reply) == (1, backlog_full())
     assert leader("STRLEN string") == [len(VALUE)]

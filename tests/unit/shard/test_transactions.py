@@ -10,7 +10,7 @@ import pytest
 from respkv.raft.group import Clock
 from respkv.reply import NULL_ARRAY, OK, RespError
 from respkv.shard.protocol.operations import EXPIRE_OP
-from respkv.shard.protocol.runs import LongPut, Ops
+from respkv.shard.protocol.runs import LargePut, Ops
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Transaction, Watched, exec_args
 from respkv.shard.state import watches
 from respkv.shard.state.machine import Machine
@@ -131,7 +131,7 @@ def test_two_clients_that_watch_the_same_key(leader: Leader) -> None:
     ("before", "stops"),
     [
         (puts(b"k", b"1"), True),
-        (LongPut(0, b"k", 1), True),
+        (LargePut(0, b"k", 1), True),
         (ops("SET k 2", "SET k 1"), True),
         (ops("DEL k"), True),
         (ops("SET absent 1", "DEL absent"), True),
@@ -144,10 +144,10 @@ def test_two_clients_that_watch_the_same_key(leader: Leader) -> None:
     ],
     ids=str,
 )
-def test_an_earlier_write_in_the_same_entry_aborts_exec(leader: Leader, before: Ops | LongPut, stops: bool) -> None:
+def test_an_earlier_write_in_the_same_entry_aborts_exec(leader: Leader, before: Ops | LargePut, stops: bool) -> None:
     leader.put(b"k", b"1")
     watching = transaction(leader.watch(b"k", b"absent"), "SET done 1")
-    body = (b"1",) if isinstance(before, LongPut) else ()
+    body = (b"1",) if isinstance(before, LargePut) else ()
     assert leader.apply(before, watching, body=body)[-1] == (NULL_ARRAY if stops else [OK])
 
 

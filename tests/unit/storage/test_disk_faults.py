@@ -26,11 +26,11 @@ from respkv.fileio.disk import Disk
 from respkv.fileio.reader import Contents
 from respkv.raft import segment
 from respkv.raft.identity import Identity
-from respkv.raft.journal import SCANT_BYTES, Journal
+from respkv.raft.journal import SMALL_SEGMENT_BYTES, Journal
 from respkv.raft.journal import check as check_journal
-from respkv.raft.log import Standing
+from respkv.raft.log import VoterStatus
 from respkv.raft.messages import SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END, SnapshotBegin, SnapshotChunk, SnapshotEnd
-from respkv.raft.segment import JournalDamaged
+from respkv.raft.segment import JournalCorrupt
 from respkv.raft.snapshot import SnapshotReceiver
 from respkv.shard.replica.repair import open_journal
 from respkv.shard.replica.replica import Replica
@@ -248,7 +248,7 @@ def test_a_journal_that_cannot_be_read_is_damaged(tmp_path: Path, monkeypatch: p
 
     with monkeypatch.context() as patched:
         patched.setattr(segment, "Contents", partial(Contents, read=fail))
-        with pytest.raises(JournalDamaged, match=r"\.journal: offset 0: it cannot be read"):
+        with pytest.raises(JournalCorrupt, match=r"\.journal: offset 0: it cannot be read"):
             Journal.open(tmp_path, (0,))
         assert [finding.is_damage for finding in check_journal(tmp_path)[0]] == [True]
     Journal.open(tmp_path, (0,)).close()
@@ -263,7 +263,7 @@ def run_journal_scenario(root: Path, disk: Faulty, synced: list[Any]) -> None:
     journal = Journal.open(root / "journal", (0,), segment_bytes=1024, disk=disk)
     journal.on_failure = reported.append
     shard_log = journal.logs[0]
-    synced.append((states(journal), shard_log.standing))
+    synced.append((states(journal), shard_log.voter_status))
     try:
         for step in range(14):
             shard_log.setCurrentTerm(shard_log.term + 1, "b" if step % 2 else None)
@@ -274,8 +274,8 @@ def run_journal_scenario(root: Path, disk: Faulty, synced: list[Any]) -> None:
                 shard_log.trim(shard_log.last_index - 1)
             if step == 9:
                 shard_log.lose()
-                shard_log.stand(Standing.LEARNER)
-            synced.append((states(journal), shard_log.standing))
+                shard_log.set_voter_status(VoterStatus.LEARNER)
+            synced.append((states(journal), shard_log.voter_status))
             journal.flush_and_wait()
             if reported:
                 raise reported[0]
@@ -287,7 +287,7 @@ def run_journal_scenario(root: Path, disk: Faulty, synced: list[Any]) -> None:
         journal.close()
 
 
-def only_checkpoint(old: Any, new: Any, standing: Standing) -> Any:
+def only_checkpoint(old: Any, new: Any, voter_status: VoterStatus) -> Any:
     """Returns the state after a rollover of which only the checkpoint is durable: the newest base, term, vote and voter
     status.
     """
@@ -295,7 +295,7 @@ def only_checkpoint(old: Any, new: Any, standing: Standing) -> Any:
     base, old_log = new_log[0], old[2]
     known = any(entry[1:] == base[1:] for entry in old_log)
     log = [base, *(entry for entry in old_log if known and entry[1] > base[1])]
-    return {0: (term, vote, log if base[1] >= old_log[0][1] else old_log)}, standing
+    return {0: (term, vote, log if base[1] >= old_log[0][1] else old_log)}, voter_status
 
 
 def test_a_failed_call_is_reported_and_loses_no_synced_journal_data(tmp_path: Path) -> None:
@@ -308,7 +308,7 @@ def test_a_failed_call_is_reported_and_loses_no_synced_journal_data(tmp_path: Pa
             refused += 1
         assert disk.faults
         journal = Journal.open(root / "journal", (0,), segment_bytes=1024)
-        found = (states(journal), journal.logs[0].standing)
+        found = (states(journal), journal.logs[0].voter_status)
         assert not synced or found in [*synced, only_checkpoint(synced[0][0][0], synced[-1][0][0], synced[-1][1])]
         journal.close()
         assert check_journal(root / "journal")[0] == []
@@ -357,7 +357,7 @@ def test_a_journal_works_without_space_for_a_full_size_segment(tmp_path: Path) -
     disk.size = disk.used() + MIB
     journal = start()
     assert states(journal) == before
-    assert segment_sizes(tmp_path) == [journal._at + SCANT_BYTES]
+    assert segment_sizes(tmp_path) == [journal._at + SMALL_SEGMENT_BYTES]
     disk.size = disk.used() + MIB  # another process has used the space that the old segment freed
     grow(journal, 12)
     assert len(segment_sizes(tmp_path)) == 3
@@ -407,11 +407,13 @@ def test_a_journal_opens_without_space_for_a_second_copy(tmp_path: Path) -> None
         if life == 3:
             tear(tmp_path)
             before[0][2].pop()
-            sizes.append(SCANT_BYTES)
+            sizes.append(SMALL_SEGMENT_BYTES)
         journal = start()
         assert states(journal) == before
         assert journal.logs[0].durable == journal.logs[0].last_index
-        assert [size // SCANT_BYTES for size in segment_sizes(tmp_path)] == [size // SCANT_BYTES for size in sizes]
+        assert [size // SMALL_SEGMENT_BYTES for size in segment_sizes(tmp_path)] == [
+            size // SMALL_SEGMENT_BYTES for size in sizes
+        ]
         assert not list(tmp_path.glob("*.tmp"))
         grow(journal, 2, size=300)
         before = states(journal)

@@ -17,7 +17,7 @@ from respkv.fileio.disk import Disk
 from respkv.system import threads
 from respkv.system.threads import BACKOFF_FACTOR, FAST_SYNC_S, SAMPLES, STALL_S, Syncer, Worker
 
-Outcomes = list[tuple[int, BaseException | None]]
+InFlightBatches = list[tuple[int, BaseException | None]]
 Body = Callable[[Syncer], object]
 
 
@@ -31,11 +31,11 @@ class RecordingDisk(Disk):
         self.synced.append(fd)
 
 
-def with_syncer(body: Body, wanted: Callable[[Outcomes], bool], disk: Disk | None = None) -> Outcomes:
+def with_syncer(body: Body, wanted: Callable[[InFlightBatches], bool], disk: Disk | None = None) -> InFlightBatches:
     """Runs `body(syncer)` on a loop until `wanted(outcomes)`."""
 
-    async def run() -> Outcomes:
-        outcomes: Outcomes = []
+    async def run() -> InFlightBatches:
+        outcomes: InFlightBatches = []
         sync = (disk or Disk()).sync
         syncer = Syncer(asyncio.get_running_loop(), lambda *outcome: outcomes.append(outcome), sync)
         body(syncer)
@@ -133,7 +133,7 @@ class SyncDriver:
     """Drives a syncer, ending a loop iteration after each request. It records outcomes and durations."""
 
     def __init__(self, disk: TimedDisk) -> None:
-        self.outcomes: Outcomes = []
+        self.outcomes: InFlightBatches = []
         self.durations_s: list[float] = []
         self.disk = disk
         self.loop = asyncio.new_event_loop()
