@@ -47,11 +47,11 @@ def compare(
     Parameters
     ----------
     rounds
-        How often every row is measured; the medians are printed.
+        Number of measurements per row; the medians are printed.
     seconds
-        Length of each run: a row has four.
+        Duration of each run; a row has four runs.
     requests
-        Commands of each run, in place of a length in time.
+        Number of commands per run, instead of a duration.
     only
         Names of rows, separated by commas: respkv-1n, redis, respkv-3n1s, redis-wait, respkv-3n3s, respkv-3n3s-no.
     json_file
@@ -78,25 +78,25 @@ def compare_commands(
     seconds: PositiveFloat = 0.5,
     json_file: Annotated[Path | None, Parameter(name="--json")] = None,
 ) -> int:
-    """Measure any commands beside redis-server, and beside another version of respkv: 5 to 10 minutes.
+    """Compare any commands with redis-server and with another version of respkv: 5 to 10 minutes.
 
     Parameters
     ----------
     commands
         Names of commands (set, setex, setnx, get, incr, expire, del, append, mset10), of scripts (unlock, extend,
-        limit), or templates, separated by commas: "incr,GETRANGE %k 0 3". %k is a random key that is there, %o is
-        there too, but taken only once (for commands that remove it), %n is a new key, %v a value of 64 letters.
+        limit), or templates, separated by commas: "incr,GETRANGE %k 0 3". %k is a random existing key, %o an existing
+        key that is used only once (for commands that remove it), %n a new key, and %v a value of 64 letters.
     pipelines
-        How many commands a client sends at a time.
+        Pipeline depths: the number of commands that a client sends at a time.
     nodes
-        1: one node, beside one redis-server. 3: three nodes, beside a redis-server with two replicas and WAIT 1 after
-        what writes. Both, if nothing is said.
+        1 compares one node with one redis-server. 3 compares three nodes with a redis-server that has two replicas and
+        WAIT 1 after writes. The default is both.
     against
         Folder with another version of respkv, to be measured side by side.
     rounds
-        How often everything is measured, in turns; the medians are printed.
+        Number of interleaved measurements; the medians are printed.
     seconds
-        Length of each run.
+        Duration of each run.
     json_file
         Write every sample to this file.
     """
@@ -142,7 +142,7 @@ def latency(*, gib: float = 1.0) -> int:
 
 @app.command
 def sustained(*, seconds: int = 60, only: str = "respkv-1n,redis,respkv-3n1s") -> int:
-    """SET without a pause for so long that files fill up, are hinted and merged: a minute for each row.
+    """Measure sustained SET throughput while files fill up, get hint files and are merged: a minute per row.
 
     Parameters
     ----------
@@ -169,7 +169,7 @@ def sustained(*, seconds: int = 60, only: str = "respkv-1n,redis,respkv-3n1s") -
 
 @app.command
 def memory(*, keys: int = 1_000_000) -> int:
-    """Process memory per key, and the time from start to serving: about half a minute.
+    """Measure process memory per key and startup time: about half a minute.
 
     Parameters
     ----------
@@ -216,12 +216,12 @@ def large(*, mib: int = 512) -> int:
 
 @app.command(name="collections")
 def compare_collections(*, items: int = 1_000_000, only: str = ",".join(KINDS)) -> int:
-    """Memory of collections beside redis-server, and what commands cost at this size: 2 minutes for each kind.
+    """Compare the memory of large collections with redis-server, and measure command cost: 2 minutes per kind.
 
     Parameters
     ----------
     items
-        How many items a collection has; of small hashes, how many there are.
+        Number of items per collection; for small hashes, the number of hashes.
     only
         Kinds of collections, separated by commas: hash, set, zset, list, hashes (small ones).
     """
@@ -234,7 +234,7 @@ def compare_collections(*, items: int = 1_000_000, only: str = ",".join(KINDS)) 
 
 @contextmanager
 def _prepared(load: Load) -> Iterator[tuple[Bench, dict[str, str]]]:
-    """A bench in a directory of its own, and what there is to know about the machine."""
+    """Yields a `Bench` in its own directory, and a description of the machine."""
     with _scratch() as directory, Console(stderr=True).status("prepares") as status:
         if machine.filesystem(directory) in machine.MEMORY_FILESYSTEMS:
             raise SystemExit(f"{directory} is in memory: its fdatasync says nothing")
@@ -246,7 +246,7 @@ def _prepared(load: Load) -> Iterator[tuple[Bench, dict[str, str]]]:
 
 
 def _print(results: Results, table: Table) -> int:
-    """Table and notes; the exit status."""
+    """Prints the table and the notes, and returns the exit status."""
     output = Console() if sys.stdout.isatty() else Console(width=WIDTH_WITHOUT_TERMINAL)
     output.print(table)
     for note in results.notes:
@@ -271,7 +271,7 @@ def _choose_rows(only: str) -> list[Row]:
 
 
 def _stop(signal_number: int, _frame: object) -> None:
-    """SIGTERM unwinds like Ctrl-C, so that no server and no data stay behind."""
+    """Makes SIGTERM unwind like Ctrl-C, so that no server or data is left behind."""
     raise SystemExit(128 + signal_number)
 
 

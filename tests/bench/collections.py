@@ -26,8 +26,11 @@ SETTLE_S = 3.0
 
 
 class Kind(NamedTuple):
-    """`item`: the words of one, with `{n}` for its number and `{m}` for one that is as good as random. `commands` may
-    have these for an item that is there, `{new}` for the number of another."""
+    """Command templates for one collection type.
+
+    `item` is the arguments of one item, with `{n}` for its number and `{m}` for a pseudo-random number. In `commands`
+    these placeholders refer to an existing item, and `{new}` is the number of a new one.
+    """
 
     fill: str
     item: str
@@ -65,7 +68,7 @@ KINDS = {
 
 
 def _mixed(number: int) -> int:
-    """Another number of 32 bits for each."""
+    """Maps each number to a distinct pseudo-random 32-bit number."""
     return number * 2654435761 & 0xFFFFFFFF
 
 
@@ -89,7 +92,7 @@ def _fill(port: int, name: str, key: str, items: int) -> None:
 
 
 def _read(port: int, name: str, key: str, items: int) -> None:
-    """All there is."""
+    """Reads the whole collection."""
     command = KINDS[name].read
     if name == "hashes":
         pipeline(port, ([command, f"{key}:{n:010}", "mail"] for n in range(items)))
@@ -107,7 +110,7 @@ def _read(port: int, name: str, key: str, items: int) -> None:
 
 
 def measure(directory: Path, name: str, items: int) -> Iterator[str]:
-    """Lines of text."""
+    """Benchmarks one collection type and yields the report lines."""
     (directory / "redis").mkdir()
     with start_redis(directory / "redis") as target:
         empty = private_bytes(target)
@@ -173,5 +176,5 @@ def _deletion(target: Target) -> Latency:
 
 
 def _keys_bytes(target: Target) -> int:
-    """With the parts of large collections."""
+    """Returns the memory used by keys, including the parts of large collections."""
     return int(ask_info(target.port, "memory")["used_memory_keys"])

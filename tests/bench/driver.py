@@ -23,12 +23,12 @@ GRACE_S = 60.0
 
 
 class DriverError(Exception):
-    """The load could not be run to its end; the text says why."""
+    """The load could not be run to completion. The message gives the reason."""
 
 
 @dataclass(frozen=True)
 class Load:
-    """What to send: a command with marks as load.c knows them, for so many `seconds` or `requests`; 0: no limit."""
+    """A workload: a command with load.c's placeholders, limited by `seconds` or `requests` (0 means no limit)."""
 
     command: str
     pipeline: int
@@ -44,9 +44,10 @@ class Load:
 
 @dataclass(frozen=True)
 class Sample:
-    """What one run measured. Latencies are of a whole batch; `client_cpu` near 1 says that the client was the limit.
+    """The results of one run.
 
-    `server_cpu_us` is processor time of all the target's processes for one command.
+    Latencies are per batch. A `client_cpu` near 1 means that the client was the bottleneck. `server_cpu_us` is the CPU
+    time per command of all the target's processes.
     """
 
     rps: float
@@ -63,7 +64,7 @@ class Sample:
     short_waits: int = 0
 
     def complaints(self) -> list[str]:
-        """What makes the figure doubtful, in words; empty for a clean run."""
+        """Returns the reasons why the sample is unreliable; empty for a clean run."""
         found = []
         if self.errors:
             found.append(f"{self.errors} errors, the first: {self.first_error}")
@@ -76,7 +77,7 @@ class Sample:
 
 @dataclass(frozen=True)
 class Driver:
-    """`name` for the report; `run` against a port on loopback; whether it can send a load."""
+    """A load generator: its `name` in the report, `run` against a loopback port, and which loads it supports."""
 
     name: str
     run: Callable[[int, Load], Sample]
@@ -84,7 +85,7 @@ class Driver:
 
 
 def find_driver(build_dir: Path) -> Driver:
-    """load.c compiled into `build_dir`, else redis-benchmark. Raises DriverError when there is neither."""
+    """Compiles load.c into `build_dir`, or falls back to redis-benchmark. Raises DriverError if neither works."""
     compiler = next((path for name in ("cc", "gcc", "clang") if (path := shutil.which(name))), None)
     if compiler is not None:
         return _compiled_driver(compiler, build_dir / "load")

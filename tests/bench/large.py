@@ -24,7 +24,7 @@ TIMEOUT_S = 120.0
 
 
 class Content:
-    """A value of any size that is not in memory: one random block, each time with its number in front."""
+    """A value of any size, generated on demand from one random block that is repeated with its index as a prefix."""
 
     def __init__(self, size: int, seed: int) -> None:
         self.size = size
@@ -36,7 +36,7 @@ class Content:
 
 
 def send_set(sock: socket.socket, key: str, content: Content) -> None:
-    """SET; raises AssertionError if the answer is not OK."""
+    """Sends SET. Raises AssertionError unless the reply is OK."""
     sock.sendall(b"*3\r\n$3\r\nSET\r\n$%d\r\n%b\r\n$%d\r\n" % (len(key), key.encode(), content.size))
     for block in content.blocks():
         sock.sendall(block)
@@ -47,7 +47,7 @@ def send_set(sock: socket.socket, key: str, content: Content) -> None:
 
 
 def check_get(sock: socket.socket, key: str, content: Content) -> None:
-    """GET; raises AssertionError if it is not `content`."""
+    """Sends GET. Raises AssertionError unless the value is `content`."""
     sock.sendall(b"*2\r\n$3\r\nGET\r\n$%d\r\n%b\r\n" % (len(key), key.encode()))
     with sock.makefile("rb", BLOCK_BYTES) as replies:
         head = replies.readline()
@@ -59,7 +59,7 @@ def check_get(sock: socket.socket, key: str, content: Content) -> None:
 
 @dataclass
 class Pauses:
-    """The longest time for which each of the others waited: by what they did."""
+    """The longest stall of the background clients, by operation."""
 
     longest_s: dict[str, float] = field(default_factory=dict)
     errors: list[str] = field(default_factory=list)
@@ -70,7 +70,7 @@ class Pauses:
 
 @contextmanager
 def bystanders(cluster: TestCluster, pauses: Pauses, shards: list[int]) -> Iterator[None]:
-    """Small writes to each of `shards` and PINGs at every node, until the end of the block."""
+    """Sends small writes to each of `shards`, and PINGs, through every node until the block ends."""
     over = threading.Event()
     threads = []
     for node in cluster.nodes:
@@ -111,7 +111,7 @@ def _ask(node: NodeProcess, what: str, command: list[str], pauses: Pauses, over:
 
 @contextmanager
 def watched_memory(cluster: TestCluster, peaks: dict[str, int]) -> Iterator[None]:
-    """The highest memory of each process (without pages of files) within the block."""
+    """Records the peak memory of each process during the block, excluding file-backed pages."""
     over = threading.Event()
 
     def watch() -> None:
@@ -131,7 +131,7 @@ def watched_memory(cluster: TestCluster, peaks: dict[str, int]) -> Iterator[None
 
 @dataclass
 class Step:
-    """One SET or GET: through which node, of a key that which node leads, and what it did to the others."""
+    """One SET or GET: the node it was sent to, the key's leader, and its impact on other clients."""
 
     what: str
     seconds: float
@@ -188,5 +188,5 @@ def _step(cluster: TestCluster, what: str, shard: int, report: Callable[[Step], 
         except (OSError, AssertionError) as error:
             pauses.errors.append(f"{what}: {str(error)[:200]}")
         seconds = time.monotonic() - started
-        time.sleep(1.0)  # what a change of leaders would need to show
+        time.sleep(1.0)  # long enough for a leader change to become visible
     report(Step(what, seconds, pauses, peaks, _terms(cluster) != before))

@@ -11,7 +11,7 @@ PROBE_S = 1.0
 
 
 def describe(directory: Path) -> dict[str, str]:
-    """Facts for the report; takes PROBE_S for the disk."""
+    """Returns the machine's properties for the report. Probing the disk takes PROBE_S."""
     return {
         "when": datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC"),
         "cpu": f"{os.cpu_count()} x {_cpu_model()}",
@@ -35,7 +35,7 @@ def filesystem(directory: Path) -> str:
 
 
 def fdatasync_rate(directory: Path) -> float:
-    """fdatasyncs per second of a file that grows by 512 bytes each time: the best that one client at a time can get."""
+    """Measures fdatasyncs per second on 512-byte appends, the upper bound for one unpipelined client."""
     path = directory / "fdatasync-probe"
     count, began = 0, time.monotonic()
     with path.open("wb", buffering=0) as file:

@@ -20,13 +20,16 @@ from tests.support.cluster import environment, free_ports
 REPOSITORY = Path(__file__).resolve().parents[2]
 NODES = 3
 REDIS_REPLICAS = 2
-# A leader goes home when it has led elsewhere for three seconds; a run begins when none has moved for this long.
+# Leadership returns to the preferred node after three seconds elsewhere. A run begins once no leader has moved for this
+# long.
 STEADY_S = 4.5
 
 
 @dataclass(frozen=True)
 class Target:
-    """Where the load goes, the servers behind it, what was found out, and `complaints`: asked again after the load."""
+    """A running system: its address, processes and properties, and `complaints`, which is checked again after the
+    load.
+    """
 
     port: int
     processes: list[int]
@@ -39,7 +42,7 @@ class Target:
 
 @contextmanager
 def start_redis(directory: Path) -> Iterator[Target]:
-    """One redis-server that fdatasyncs before it answers."""
+    """Starts one redis-server that calls fdatasync before it replies."""
     with ExitStack() as servers:
         port = _start_redis_server(servers, directory / "redis")
         yield Target(port, _processes([port]), _redis_facts(port), lambda: _wrong_appendfsync([port], "always"))
@@ -47,7 +50,7 @@ def start_redis(directory: Path) -> Iterator[Target]:
 
 @contextmanager
 def start_redis_replicated(directory: Path) -> Iterator[Target]:
-    """A redis-server and two replicas of it, all three fdatasyncing."""
+    """Starts a redis-server with two replicas, all with fdatasync enabled."""
     with ExitStack() as servers:
         master = _start_redis_server(servers, directory / "master")
         replicas = [_start_redis_server(servers, directory / f"replica{i}", master) for i in range(REDIS_REPLICAS)]
@@ -68,7 +71,7 @@ def _start_redis_server(servers: ExitStack, directory: Path, master: int | None 
     port = free_ports(1)
     command = [binary, "--port", str(port), "--bind", "127.0.0.1", "--dir", str(directory), "--daemonize", "no"]
     command += ["--save", "", "--appendonly", "yes", "--appendfsync", "always"]
-    # The first copy to a replica starts at once, not after 5 s; the load comes later and is not affected.
+    # Start the initial sync immediately instead of after 5 s. The load comes later and is not affected.
     command += ["--repl-diskless-sync-delay", "0"]
     if master is not None:
         command += ["--replicaof", f"127.0.0.1 {master}"]
@@ -84,7 +87,7 @@ def _redis_not_ready(port: int, master: int | None) -> str | None:
         return None
     if ask_info(port, "replication").get("master_link_status") != "up":
         return "the replica's link is not up"
-    # A replica rewrites its AOF after the first copy, and does not answer the master's WAIT in the meantime.
+    # A replica rewrites its AOF after the initial sync, and does not answer the master's WAIT in the meantime.
     persistence = ask_info(port, "persistence")
     if persistence.get("aof_rewrite_in_progress") != "0" or persistence.get("aof_rewrite_scheduled") != "0":
         return "the replica rewrites its AOF"
@@ -107,7 +110,7 @@ def _redis_facts(port: int) -> dict[str, str]:
 def start_respkv_single(
     directory: Path, shards: int = 1, appendfsync: str = "always", code: Path = REPOSITORY, **options: str
 ) -> Iterator[Target]:
-    """One node without replicas; `options` as in the environment, without the prefix. A second start finds its data."""
+    """Starts one node. `options` are environment variables without the prefix. Data persists across starts."""
     port = free_ports(1)
     arguments = ["server", "--dir", str(directory / "data"), "--port", str(port)]
     options |= {"APPENDFSYNC": appendfsync, "CLUSTER_SHARDS": str(shards), "CLUSTER_REPLICAS": "1"}
@@ -117,7 +120,7 @@ def start_respkv_single(
 
 @contextmanager
 def start_respkv_cluster(directory: Path, shards: int, appendfsync: str, code: Path = REPOSITORY) -> Iterator[Target]:
-    """Three nodes with every shard on each. With one shard the target is its leader's node, else the first node."""
+    """Starts three nodes that each replicate every shard. The target is the leader with one shard, else node one."""
     first = free_ports(NODES)
     ports = [first + i for i in range(NODES)]
     arguments = ["cluster", str(directory / "data"), "--nodes", str(NODES), "--shards", str(shards)]
@@ -131,7 +134,7 @@ def start_respkv_cluster(directory: Path, shards: int, appendfsync: str, code: P
 def _start_respkv(
     code: Path, directory: Path, arguments: list[str], options: dict[str, str], ports: list[int], shards: int
 ) -> Iterator[dict[str, int]]:
-    """Gives the port of each shard's leader. With several nodes, once none has moved for STEADY_S."""
+    """Yields the port of each shard's leader; with several nodes, only after no leader has moved for STEADY_S."""
     log = directory / "respkv.log"
     leaders: dict[str, int] = {}
     steady_since = time.monotonic()
@@ -155,7 +158,7 @@ def _start_respkv(
 
 
 def _leaders(ports: list[int], shards: int) -> dict[str, int]:
-    """Shard name to the port of the node that says it leads it. Raises ServerError unless each shard has one leader."""
+    """Maps each shard to the port of its self-reported leader. Raises ServerError unless each has exactly one."""
     leaders: dict[str, int] = {}
     for port in ports:
         states = {name: fields(text) for name, text in ask_info(port, "raft").items() if "role=" in text}

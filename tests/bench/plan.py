@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.bench import peers
 
-# What locks and rate limiters do. Without Lua that is a GET and a DEL, a GET and an EXPIRE, an INCR.
+# Scripts used by locks and rate limiters. Without Lua they would be GET and DEL, GET and EXPIRE, and INCR.
 _IF_OWNER = "if redis.call('get', KEYS[1]) ~= ARGV[1] then return 0 end "
 SCRIPTS = {
     "unlock": _IF_OWNER + "return redis.call('del', KEYS[1])",
@@ -19,7 +19,7 @@ SCRIPTS = {
 }
 _SHAS = {name: sha1(text.encode(), usedforsecurity=False).hexdigest() for name, text in SCRIPTS.items()}
 
-# What GET reads stays as SET leaves it: a key with a prefix is another one.
+# Other commands use prefixed keys, so the keys that GET reads keep the values that SET wrote.
 COMMANDS = {
     "set": "SET %k %v",
     "setex": "SET session:%k %v EX 3600",
@@ -38,7 +38,7 @@ COMMANDS = {
 
 @dataclass(frozen=True)
 class Cell:
-    """A command, with the marks that load.c knows, and one more: %o is a key that is there and is taken only once."""
+    """A benchmarked command. It uses load.c's placeholders, plus %o for an existing key that is used only once."""
 
     title: str
     command: str
@@ -50,7 +50,7 @@ class Cell:
 
 
 def choose_cells(commands: str, pipelines: str) -> list[Cell]:
-    """`commands`: names or templates, `pipelines`: numbers, both between commas. Raises ValueError."""
+    """Parses comma-separated command names or templates, and pipeline depths, into cells. Raises ValueError."""
     if not re.fullmatch(r"[1-9]\d*(,[1-9]\d*)*", pipelines):
         raise ValueError(f"pipelines are numbers such as 1,16; not {pipelines}")
     chosen = []
@@ -65,7 +65,7 @@ def choose_cells(commands: str, pipelines: str) -> list[Cell]:
 
 @dataclass(frozen=True)
 class Row:
-    """One system. Writes of a row with `wait_replicas` have a WAIT behind each batch."""
+    """One system under test. With `wait_replicas`, each batch of writes is followed by a WAIT."""
 
     name: str
     title: str
@@ -73,7 +73,7 @@ class Row:
     wait_replicas: int = 0
 
 
-# What `side_by_side` gives, by the number of nodes.
+# The rows that `side_by_side` returns, by number of nodes.
 SIDES = {
     1: "1 node, 1 shard; redis-server",
     3: "3 nodes, 1 shard, client at the leader; redis-server with 2 replicas, WAIT 1 after what writes",
@@ -81,9 +81,10 @@ SIDES = {
 
 
 def side_by_side(nodes: int, against: Path | None) -> list[Row]:
-    """respkv, the respkv in the folder `against` if there is one, and redis-server.
+    """Returns rows for respkv, the respkv version in the folder `against` if given, and redis-server.
 
-    Three nodes have one shard, and the client is at its leader: one elsewhere would move to the client.
+    Three nodes have one shard, and the client connects to its leader, because leadership would otherwise move to the
+    client's node.
     """
     if nodes == 1:
         start = peers.start_respkv_single
@@ -97,19 +98,19 @@ def side_by_side(nodes: int, against: Path | None) -> list[Row]:
 
 @dataclass(frozen=True)
 class Turn:
-    """Rows that run side by side, and the rounds in which they are measured meanwhile."""
+    """Rows whose servers run at the same time, and the rounds in which they are measured."""
 
     rows: Sequence[Row]
     rounds: Sequence[int]
 
 
 def one_by_one(rows: Sequence[Row], rounds: int) -> list[Turn]:
-    """Nothing else runs while a row is measured; it starts anew in each round."""
+    """Returns turns in which each row runs alone and is restarted for every round."""
     return [Turn([row], [number]) for number in range(1, rounds + 1) for row in in_order(rows, number)]
 
 
 def in_order(rows: Sequence[Row], round_number: int) -> Sequence[Row]:
-    """Every second round goes back through the rows."""
+    """Returns the rows in the order of a round, which is reversed in every second round."""
     return rows if round_number % 2 else rows[::-1]
 
 
@@ -130,7 +131,7 @@ SET_P1, SET_P16 = (Cell("SET", COMMANDS["set"], pipeline) for pipeline in (1, 16
 GET_P1, GET_P16 = (Cell("GET", COMMANDS["get"], pipeline) for pipeline in (1, 16))
 CELLS = (SET_P1, SET_P16, GET_P1, GET_P16)
 
-# In the order of a round: the two rows of every ratio next to each other.
+# In measurement order: the two rows of every ratio are adjacent.
 ROWS = (
     Row("respkv-1n", "respkv, 1 node, 1 shard, always", peers.start_respkv_single),
     Row("redis", "redis-server, always", peers.start_redis),

@@ -15,21 +15,21 @@ from tests.bench.wire import ServerError
 
 STOP_S = 15.0
 POLL_S = 0.05
-CPUCLOCK_SCHED = 2  # in Linux's numbers of process clocks
+CPUCLOCK_SCHED = 2  # part of Linux's encoding of process clock ids
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 class PeerError(Exception):
-    """A server did not start, did not become ready, or is not what the row needs."""
+    """A server did not start, did not become ready, or is not configured as the row requires."""
 
 
 def cpu_seconds(roots: Iterable[int]) -> float:
-    """Processor time that these processes and all that descend from them have used so far."""
+    """Returns the CPU time used so far by these processes and all their descendants."""
     return sum(map(_process_seconds, [pid for root in roots for pid in (root, *descendants(root))]))
 
 
 def _process_seconds(pid: int) -> float:
-    """Its own time to the nanosecond (clock_getcpuclockid(3)) and that of its children that have ended; 0 if it has."""
+    """Returns the CPU time of a process (clock_getcpuclockid(3)) and its exited children; 0 if it has exited."""
     try:
         own = time.clock_gettime(~pid << 3 | CPUCLOCK_SCHED)
         stat = Path(f"/proc/{pid}/stat").read_text()
@@ -40,10 +40,10 @@ def _process_seconds(pid: int) -> float:
 
 
 def descendants(pid: int) -> list[int]:
-    """The living children of a process, theirs, and so on."""
+    """Returns the live descendants of a process."""
     found = []
     for children in Path(f"/proc/{pid}/task").glob("*/children"):
-        with suppress(OSError):  # it ended meanwhile
+        with suppress(OSError):  # the process has exited
             for child in map(int, children.read_text().split()):
                 found += [child, *descendants(child)]
     return found
@@ -53,7 +53,7 @@ def descendants(pid: int) -> list[int]:
 def running(
     command: list[str], cwd: Path, log: Path, stop: signal.Signals, env: Mapping[str, str] | None = None
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """The process, stopped at the end with the signal `stop`, and by force after STOP_S."""
+    """Runs a process, then stops it with the signal `stop` and kills it after STOP_S."""
     with log.open("wb") as output:
         process = subprocess.Popen(
             command, cwd=cwd, env=env, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
@@ -65,10 +65,10 @@ def running(
         try:
             process.wait(STOP_S)
         except subprocess.TimeoutExpired:
-            for pid in descendants(process.pid):  # a cluster's nodes are in sessions of their own
+            for pid in descendants(process.pid):  # cluster nodes run in their own sessions
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
-        # What is left of the session: the process if it ignored the signal, or children that it left behind.
+        # Kill the rest of the session: the process if it ignored the signal, and any orphaned children.
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
@@ -77,7 +77,7 @@ def running(
 def wait_until_ready(
     process: subprocess.Popen[bytes], log: Path, why_not: Callable[[], str | None], timeout_s: float = 40.0
 ) -> None:
-    """Polls until `why_not` gives None. Raises PeerError with its last reason, or with the log if the process ended."""
+    """Polls until `why_not` returns None. Raises PeerError with its last reason, or the log if the process exited."""
     deadline = time.monotonic() + timeout_s
     while True:
         if process.poll() is not None:

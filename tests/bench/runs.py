@@ -23,14 +23,14 @@ from tests.bench.plan import SCRIPTS, Cell, Row, Turn, in_order
 from tests.bench.processes import PeerError, cpu_seconds
 from tests.bench.wire import ServerError, ask, fill_keys
 
-# Keys that a run takes only once: the old ones begin here, and so many further on the new ones of each run.
+# Spacing of single-use keys: pre-existing keys start at this number, and each run's new keys this much higher.
 KEYS_OF_RUN = 10_000_000
 FILL_PIPELINE = 100
 
 
 @dataclass
 class Results:
-    """The samples by row, cell and round; what each start found out; notes on doubtful figures; rows that failed."""
+    """Samples by row, cell and round, properties found at each start, notes on unreliable samples, and failed rows."""
 
     rows: Sequence[Row]
     cells: Sequence[Cell]
@@ -47,12 +47,12 @@ class Results:
             self.notes.append(text)
 
     def sound(self, rows: Iterable[Row]) -> Iterator[Row]:
-        """Those that have not failed until it is their turn."""
+        """Lazily yields the rows that have not failed yet."""
         return (row for row in rows if row.name not in self.failed)
 
     @contextmanager
     def noting_failure(self, row: Row, when: str) -> Iterator[None]:
-        """A failure in here is noted, and that the row has failed."""
+        """Records a failure inside the block and marks the row as failed."""
         try:
             yield
         except (PeerError, ServerError, DriverError) as error:
@@ -60,7 +60,7 @@ class Results:
             self.note(f"{row.name}: failed {when}: {error}")
 
     def values(self, row: str, cell: Cell, figure: str = "rps") -> list[float]:
-        """A figure of each round that measured the cell."""
+        """Returns one metric from each round that measured the cell."""
         return [getattr(sample, figure) for sample in self.samples.get(row, {}).get(cell, {}).values()]
 
     def median(self, row: str, cell: Cell, figure: str = "rps") -> float | None:
@@ -75,7 +75,7 @@ class Results:
 
 @dataclass(frozen=True)
 class Bench:
-    """`load` is what a cell sends, but for command, pipeline, WAIT and keys; `directory` comes and goes with a turn."""
+    """Runs measurements. `load` is the base that each cell overrides; `directory` exists only during a turn."""
 
     driver: Driver
     load: Load
@@ -84,13 +84,13 @@ class Bench:
     new_keys: Iterator[int] = field(default_factory=lambda: count(2 * KEYS_OF_RUN, KEYS_OF_RUN))
 
     def measure(self, turns: Sequence[Turn], results: Results) -> None:
-        """Takes one turn after the other. A row that fails once is noted and left out of what follows."""
+        """Runs the turns in order. A row that fails is recorded and skipped from then on."""
         for turn in turns:
             with self._scratch(), ExitStack() as servers:
                 self._measure_turn(turn, results, servers)
 
     def sustain(self, row: Row, runs: int) -> list[Sample]:
-        """So many runs of `load`, one right after the other, on one start of `row`."""
+        """Runs `load` `runs` times back to back without restarting `row`."""
         with self._scratch(), row.start(self.directory) as target:
             fill_keys(target.port, range(self.load.keyspace), self.load.value_bytes)
             return [self.driver.run(target.port, replace(self.load, seed=run)) for run in range(runs)]
@@ -102,7 +102,7 @@ class Bench:
             yield
         finally:
             shutil.rmtree(self.directory)
-            # What was left in the page cache must not be written back during the next turn.
+            # Dirty pages must not be written back during the next turn.
             os.sync()
 
     def _measure_turn(self, turn: Turn, results: Results, servers: ExitStack) -> None:
@@ -130,7 +130,7 @@ class Bench:
                     results.note(f"{row.name} in round {last}: {complaint}")
 
     def _set_keys(self, port: int, commands: Iterable[str]) -> None:
-        """All that %k can be. Where it has a prefix, as in counter:%k, the command itself makes the keys."""
+        """Creates every key that %k can expand to. Prefixed keys such as counter:%k are created by their command."""
         fill_keys(port, range(self.load.keyspace), self.load.value_bytes)
         for command in commands:
             if re.search(r"\S%k", command):
@@ -138,13 +138,13 @@ class Bench:
                 self._fill(port, replace(self.load, command=command.replace("%k", "%n"), requests=requests, seconds=0))
 
     def _fill(self, port: int, load: Load) -> int:
-        """The number of keys that `load` has made, one after the other."""
+        """Runs `load` to create sequential keys, and returns how many it created."""
         load = replace(load, pipeline=FILL_PIPELINE, wait_replicas=0)
         return self.driver.run(port, load).commands if self.driver.can_send(load) else 0
 
     def _measure_cell(self, results: Results, row: Row, cell: Cell, round_number: int, target: Target) -> None:
         if round_number > 1 and not results.values(row.name, cell):
-            return  # left out in the first round
+            return  # skipped in the first round
         self.progress(f"round {round_number}: {row.name} {cell.name}")
         wait_replicas = row.wait_replicas if row.wait_replicas and _writes(target.port, cell.command) else 0
         load = replace(self.load, command=cell.command, pipeline=cell.pipeline, wait_replicas=wait_replicas)
@@ -164,7 +164,7 @@ class Bench:
             results.note(f"{row.name} {cell.name} in round {round_number}: {complaint}")
 
     def _set_old_keys(self, port: int, load: Load) -> Load:
-        """For %o: sets keys for as long as the run will take, which then takes those."""
+        """Creates keys for %o for as long as one run lasts, and returns a load that consumes them."""
         marks = load.command.count("%o")
         if not marks:
             return load
@@ -174,7 +174,7 @@ class Bench:
 
 
 def _writes(port: int, command: str) -> bool:
-    """Whether the server calls it a command that writes."""
+    """Whether the server flags the command as a write."""
     match ask(port, "COMMAND", "INFO", shlex.split(command)[0]):
         case [[_, _, list(flags), *_]]:
             return "write" in flags

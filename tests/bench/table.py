@@ -13,7 +13,7 @@ from tests.bench.runs import Results
 
 
 def build_table(results: Results, machine: dict[str, str]) -> Table:
-    """Rates and batch latencies per row, then the ratios with their goals."""
+    """Builds the table of throughput and batch latency per row, followed by the ratios and their goals."""
     table = Table(title="respkv against redis-server", caption=_caption(results, machine), caption_justify="left")
     table.add_column("commands/s (p50 / p99 ms of a batch)", min_width=30)
     for cell in results.cells:
@@ -27,7 +27,7 @@ def build_table(results: Results, machine: dict[str, str]) -> Table:
 
 
 def build_command_table(results: Results, machine: dict[str, str], title: str) -> Table:
-    """A line for each cell: rates and processor time for each row, then the first row's beside those of the others."""
+    """Builds a table with one line per cell: each row's throughput and CPU time, then the first row's ratios."""
     table = Table(title=title, caption=_caption(results, machine), caption_justify="left")
     table.add_column("command", min_width=16)
     ours, *others = results.rows
@@ -48,7 +48,7 @@ def build_command_table(results: Results, machine: dict[str, str], title: str) -
 
 
 def build_report(results: Results, machine: dict[str, str]) -> dict[str, Any]:
-    """Everything that was measured, every sample included."""
+    """Builds the JSON report, including every sample."""
     return {
         "machine": machine,
         "driver": results.driver,
@@ -61,7 +61,7 @@ def build_report(results: Results, machine: dict[str, str]) -> dict[str, Any]:
 
 
 def _comparable(results: Results) -> list[Ratio]:
-    """The ratios of which both rows were asked for."""
+    """Returns the ratios whose two rows were both selected."""
     names = {row.name for row in results.rows}
     return [ratio for ratio in RATIOS if {ratio.row, ratio.peer} <= names]
 
@@ -97,7 +97,7 @@ def _nothing(results: Results, row: Row) -> Text:
 
 
 def _spread(values: Sequence[float], form: str, unit: str) -> Text:
-    """The median, and below it the least and the most."""
+    """Formats the median, with the minimum and maximum below it."""
     if not values:
         return Text("-")
     least, middle, most = (f"{value:{form}}" for value in (min(values), median(values), max(values)))

@@ -20,7 +20,7 @@ from tests.bench.peers import Target, start_respkv_single
 from tests.bench.wire import ask, ask_info, fill_keys
 
 KEY_BYTES = 20
-PREFIX = "key:0000"  # and twelve digits
+PREFIX = "key:0000"  # followed by twelve digits
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ class Latency:
 
 
 def merge_latency(directory: Path, gib: float, value_bytes: int = 1000) -> tuple[Latency, Latency, float]:
-    """PING before and while a node merges `gib` GiB of which 60 % are dead; and the seconds that merging took."""
+    """Returns PING latency before and during a merge of `gib` GiB (60 % dead), and the merge time in seconds."""
     keys = int(gib * (1 << 30) / (value_bytes + KEY_BYTES + 21) / 2.5)
     rng = random.Random(1)
     with start_respkv_single(directory, appendfsync="no", MERGE_DEAD_RATIO="0.95", SEGMENT_BYTES="32mb") as target:
@@ -55,7 +55,7 @@ def _data_bytes(port: int) -> int:
 
 
 def ping(port: int, over: Callable[[], bool], seconds: float) -> Latency:
-    """PINGs one after the other, about a thousand a second, until `over()` or the time is up."""
+    """Sends sequential PINGs, about a thousand per second, until `over()` is true or the time is up."""
     taken: list[float] = []
     started = looked = time.monotonic()
     with socket.create_connection(("127.0.0.1", port)) as sock:
@@ -100,7 +100,7 @@ def memory_and_restart(directory: Path, keys: int) -> Memory:
 
 
 def _settle(port: int) -> None:
-    """Until the journal no longer keeps what was written."""
+    """Waits until the written data has been trimmed from the journal."""
     end = time.monotonic() + 20
     while time.monotonic() < end:
         kept = sum(map(int, re.findall(r"log_bytes=(\d+)", str(ask_info(port, "raft")))))
@@ -110,6 +110,6 @@ def _settle(port: int) -> None:
 
 
 def private_bytes(node: Target) -> int:
-    """Resident memory that is not the page cache of mapped files."""
+    """Returns resident memory, excluding the page cache of mapped files."""
     status = Path(f"/proc/{node.processes[0]}/status").read_text()
     return 1024 * sum(int(re.findall(rf"{name}:\s+(\d+)", status)[0]) for name in ("RssAnon", "RssShmem"))

@@ -20,7 +20,7 @@ class ServerError(Exception):
 
 
 def ask(port: int, *args: str, timeout_s: float = 5.0) -> object:
-    """The reply to one command; text replies as str. Raises ServerError."""
+    """Sends one command and returns its reply, with text as str. Raises ServerError."""
     try:
         with socket.create_connection((HOST, port), timeout=timeout_s) as sock:
             sock.sendall(_pack(*args))
@@ -30,13 +30,13 @@ def ask(port: int, *args: str, timeout_s: float = 5.0) -> object:
 
 
 def ask_info(port: int, section: str) -> dict[str, str]:
-    """`INFO section` as field and value, in the server's order."""
+    """Returns the fields of `INFO section` in the server's order."""
     lines = str(ask(port, "INFO", section)).splitlines()
     return dict(line.split(":", 1) for line in lines if ":" in line and not line.startswith("#"))
 
 
 def fill_keys(port: int, numbers: Sequence[int], value_bytes: int, prefix: str = "key:") -> None:
-    """SET the keys of these numbers, named as load.c names them. Raises ServerError."""
+    """Sets the keys with these numbers, using load.c's key names. Raises ServerError."""
     value = "x" * value_bytes
     try:
         with socket.create_connection((HOST, port), timeout=30) as sock:

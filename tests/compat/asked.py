@@ -15,7 +15,7 @@ from respkv.reply import RespError
 from tests.compat.targets import LIST_KEY, Command
 from tests.support.packed import intset, listpack, payload, plain, ziplist, zipmap
 
-# Hashes, sets, streams and scripts have tests of their own.
+# Hashes, sets, streams and scripts have separate tests.
 ELSEWHERE = ("hash", "set", "stream", "scripting")
 DATA_COMMANDS = sorted(
     name
@@ -45,7 +45,7 @@ decimals = st.builds(
 )
 floats = st.one_of(decimals, st.floats().map(lambda value: repr(value).encode()), odd_numbers)
 values = st.one_of(integers, st.binary(max_size=8), odd_numbers, floats)
-# Times: in the past, far in the future, out of range; none that comes while the test runs.
+# Expiry times in the past, far in the future or out of range. None is reached while the test runs.
 times = st.one_of(
     st.sampled_from([
         b"0", b"-1", b"1", b"1000000", b"2000000", b"4102444800", b"4102444800000", b"4102444900000",
@@ -84,12 +84,12 @@ scan_options = st.lists(
 
 
 def spliced(*options: st.SearchStrategy[Any], max_size: int = 4) -> st.SearchStrategy[list[bytes]]:
-    """Several of `options`, each one word or a tuple of words, as one list of words."""
+    """Generates several of `options`, each a word or a tuple of words, flattened into one list."""
     rows = st.one_of(*options).map(lambda option: [option] if isinstance(option, bytes) else list(option))
     return st.lists(rows, max_size=max_size).map(lambda drawn: [word for row in drawn for word in row])
 
 
-# Places in strings: none that makes a string of more than a few hundred bytes.
+# String offsets, small enough that no string grows beyond a few hundred bytes.
 places = st.one_of(
     st.integers(-20, 300).map(b"%d".__mod__),
     st.sampled_from([b"4294967296", b"9223372036854775807", b"-9223372036854775808", b"99999999999999999999"]),
@@ -191,7 +191,7 @@ sort_options = spliced(
 
 
 def call(names: st.SearchStrategy[bytes], *parts: st.SearchStrategy[Any]) -> st.SearchStrategy[Command]:
-    """A command: its name and its arguments; a part that is a list is spliced in."""
+    """Generates a command from its name and arguments. A part that is a list is spliced in."""
     return st.builds(
         lambda name, *drawn: [name] + [w for part in drawn for w in (part if isinstance(part, list) else [part])],
         names,
@@ -250,8 +250,8 @@ list_commands = st.one_of(
          st.one_of(sides, sides, items), spliced(words(b"COUNT"), st.tuples(words(b"COUNT"), indexes), max_size=2)),
 )  # fmt: skip
 sort_commands = call(words(b"SORT", b"SORT_RO"), lists, sort_options)
-# Of these a number by chance may ask for a string of hundreds of megabytes, or time goes on while the test runs.
-# ZRANK takes an option of 7.2.
+# For these commands a random number could create a string of hundreds of megabytes, or the result depends on elapsed
+# time. ZRANK accepts an option from Redis 7.2.
 PARTICULAR = (b"SCAN", b"SET", b"SETEX", b"PSETEX", b"GETEX", b"EXPIRE", b"PEXPIRE", b"SETBIT", b"SETRANGE",
               b"BITFIELD", b"SORT", b"SORT_RO", b"ZRANK", b"ZREVRANK", b"ZRANDMEMBER")  # fmt: skip
 commands = st.one_of(
@@ -288,7 +288,7 @@ commands = st.one_of(
 
 
 def is_atomic_over_shards(args: Command) -> bool:
-    """A command that no shard can do alone (MSETNX, RENAME, BITOP), which a node refuses with CROSSSLOT."""
+    """Whether the command must be atomic across shards (MSETNX, RENAME, BITOP), which a node rejects with CROSSSLOT."""
     try:
         spec = resolve(args)
     except RespError:
@@ -297,7 +297,7 @@ def is_atomic_over_shards(args: Command) -> bool:
 
 
 def in_one_slot(args: Command) -> Command:
-    """The same with all the keys of the test, wherever they stand, in one slot."""
+    """Returns the command with every test key, in any position, moved into one slot."""
     return [args[0], *(b"{one}" + arg if arg in KEYS else arg for arg in args[1:])]
 
 

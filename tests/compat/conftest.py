@@ -15,17 +15,17 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestClu
     with running_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
         cluster.wait_home()
         yield cluster
-        assert all(node.running for node in cluster.nodes), "a node ended during the tests"
+        assert all(node.running for node in cluster.nodes), "a node exited during the tests"
         for node in cluster.nodes:
             assert "Traceback" not in node.log(), node.log()[-5000:]
 
 
 @pytest.fixture
 def cluster(shared_cluster: TestCluster) -> TestCluster:
-    """Three nodes with three shards, each led by another node, and no keys."""
+    """Three empty nodes with three shards, each led by a different node."""
     with shared_cluster.nodes[0].client() as client:
         client.flushall()
-    shared_cluster.wait_home()  # leaders may have followed the clients of the test before
+    shared_cluster.wait_home()  # leaders may have followed the clients of the previous test
     return shared_cluster
 
 
@@ -33,7 +33,7 @@ def cluster(shared_cluster: TestCluster) -> TestCluster:
 def shared_single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
     with running_cluster(tmp_path_factory.mktemp("single"), nodes=1, shards=3) as cluster:
         yield cluster.nodes[0]
-        assert cluster.nodes[0].running, "the node ended during the tests"
+        assert cluster.nodes[0].running, "the node exited during the tests"
         assert "Traceback" not in cluster.nodes[0].log(), cluster.nodes[0].log()[-5000:]
 
 
@@ -52,12 +52,12 @@ def redis_port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
         yield port
 
 
-# --- the two sides of a comparison
+# --- differential test targets
 
 
 @pytest.fixture(scope="module", params=[False, True], ids=["a batch per write", "one batch"])
 def ours(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[LocalTarget]:
-    """respkv's command functions alone."""
+    """A target that calls respkv's command functions directly."""
     target = LocalTarget(tmp_path_factory.mktemp("respkv"), request.param)
     yield target
     target.engine.close()
@@ -72,7 +72,7 @@ def redis_target(redis_port: int) -> Iterator[SocketTarget]:
 
 @pytest.fixture(scope="module", params=[2, 3], ids=["RESP2", "RESP3"])
 def both(redis_port: int, shared_single: NodeProcess, request: pytest.FixtureRequest) -> Iterator[list[StringsTarget]]:
-    """Redis and a node, in one protocol."""
+    """Targets for Redis and for a node, using the same protocol version."""
     targets = [StringsTarget(port, request.param) for port in (redis_port, shared_single.port)]
     yield targets
     for target in targets:

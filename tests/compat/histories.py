@@ -32,7 +32,7 @@ LAST: Final = frozenset((b"PEXPIRE", b"PSETEX"))
 
 
 class History:
-    """Commands on `keys` of each type, with elements of `width` different names."""
+    """Generates commands on `keys` of each type, with `width` distinct element names."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -42,7 +42,7 @@ class History:
         self.many = self.rng.choice((2, 10, 60))
 
     def steps(self, count: int) -> Iterator[list[Command]]:
-        """So many steps, and a last one that asks for everything."""
+        """Yields `count` steps, and a final step that reads all data."""
         for _ in range(count):
             step: list[Command] = []
             for _ in range(self.rng.randint(1, self.burst)):
@@ -55,7 +55,7 @@ class History:
 
     @staticmethod
     def wait(step: list[Command]) -> None:
-        """Until what `step` has let expire is gone."""
+        """Waits until the expiry times set by `step` have passed."""
         if step[-1][0] in LAST:
             time.sleep(0.003)
 
@@ -84,7 +84,7 @@ class History:
         return _ROWS[kind][rng.randrange(len(_ROWS[kind]))](self, self.key(kind if kind != "k" else rng.choice(TYPES)))
 
     def other(self, key: bytes) -> bytes:
-        """A key that as a rule has the same type."""
+        """Returns another key, usually of the same type."""
         return self.key(chr(key[0]))
 
 
@@ -179,11 +179,11 @@ _ROWS: Final[dict[str, list[Row]]] = {
 
 
 class ReplicasTarget:
-    """Two replicas of a shard without Raft. The leader runs commands, some at a time, and both apply what they write.
+    """Two replicas of a shard without Raft. The leader executes batches of commands, and both apply the writes.
 
-    Runs come to nothing and are done again; the other replica becomes the leader; files are merged; a replica is opened
-    anew; the sweep removes what has expired. Whenever the leader reads between a run and its entry, it sees the state
-    before, or that it has to wait.
+    At random, executions are discarded and retried, the other replica becomes leader, files are merged, a replica is
+    reopened, and expired keys are swept. A read on the leader between an execution and the application of its entry
+    must see the earlier state or be told to wait.
     """
 
     def __init__(self, directory: Path, seed: int) -> None:
@@ -231,7 +231,7 @@ class ReplicasTarget:
         return list(map(plain, result.replies[0] if is_transaction else result.replies))
 
     def _seen(self, args: Command) -> Any:
-        """What a reader is told now; None if it has to wait."""
+        """Returns what a reader sees now, or None if it has to wait."""
         try:
             return [comparable(args, plain(self.machines[0].read(args)))]
         except ReadNeedsLog:
@@ -264,7 +264,7 @@ class ReplicasTarget:
                 self._apply(leader.run(leader.stamp_ms(), [Ops([[b"\0sweep", *orphans]])]))
 
     def check(self) -> None:
-        """Both replicas have the same."""
+        """Asserts that both replicas hold the same data."""
         digests = []
         for machine in self.machines:
             machine.db.now_ms = 0
@@ -282,7 +282,7 @@ class ReplicasTarget:
 
 
 def small_pages(patch: pytest.MonkeyPatch, rng: random.Random) -> None:
-    """Trees grow high and parts are cut and joined with a few items."""
+    """Shrinks the page limits so that a few items make deep trees and cause splits and joins."""
     patch.setattr(pages, "PAGE_ITEMS_MAX", rng.choice((4, 16, 512)))
     patch.setattr(pages, "PAGE_BYTES_MAX", rng.choice((300, 16 << 10)))
     patch.setattr(pages, "_JOINED_ITEMS", rng.choice((2, 8)))

@@ -35,17 +35,17 @@ _IN_NO_ORDER = frozenset(
     (b"KEYS", b"HKEYS", b"HVALS", b"HRANDFIELD", b"SMEMBERS", b"SPOP", b"SRANDMEMBER", b"SINTER", b"SUNION", b"SDIFF")
 )
 _TIME_MIN = 1 << 40
-_LATER_FIELDS = frozenset((b"inactive", b"active-time"))  # of XINFO since Redis 7.2
+_LATER_FIELDS = frozenset((b"inactive", b"active-time"))  # XINFO fields added in Redis 7.2
 _LAG_FIELDS = (b"entries-read", b"lag")  # Redis 7.0 miscounts them; test_later_versions.py compares them
-LIST_KEY = b"list"  # holds another type than a string on both sides
+LIST_KEY = b"list"  # holds a non-string value on both targets
 
 
 class Members(list[Any]):
-    """A set of RESP3."""
+    """A RESP3 set reply."""
 
 
 class Target(Protocol):
-    """One side: empties itself, makes `LIST_KEY`, runs commands and returns their replies in `parse_reply`'s form."""
+    """One side of a comparison. It resets its data, creates `LIST_KEY`, and returns replies as `parse_reply` does."""
 
     def reset(self) -> None: ...
 
@@ -53,7 +53,7 @@ class Target(Protocol):
 
 
 class SocketTarget:
-    """A server on a loopback port, spoken to in RESP2 or RESP3."""
+    """A server on a loopback port, using RESP2 or RESP3."""
 
     def __init__(self, port: int, protocol: int = 2) -> None:
         self.socket = socket.create_connection(("127.0.0.1", port))
@@ -69,7 +69,7 @@ class SocketTarget:
         return [parse_reply(self.file) for _ in commands]
 
     def gather(self, *commands: Command) -> list[Any]:
-        """Replies and messages that come until the answer to a PING behind `commands`; those that waited, too."""
+        """Sends `commands` and a PING, and returns all replies and messages, pending ones included, up to the PONG."""
         token = b"token %d" % next(_tokens)
         self.socket.sendall(b"".join(map(encode, [*commands, [b"PING", token]])))
         found: list[Any] = []
@@ -83,15 +83,18 @@ class SocketTarget:
 
 
 class StringsTarget(SocketTarget):
-    """A server without a list: `LIST_KEY` is a key like the others."""
+    """A target that creates no list, so `LIST_KEY` is an ordinary key."""
 
     def reset(self) -> None:
         self.run([[b"FLUSHALL"]])
 
 
 class LocalTarget:
-    """The command functions over a `Db`, by the machine's clock; all of a script in one batch, or one per write. The
-    databases beside `database` have the same keys."""
+    """Calls the command functions on a `Db` directly, using the system clock.
+
+    A command sequence runs either in one batch or in one batch per write. The databases other than `database` hold the
+    same keys.
+    """
 
     def __init__(self, directory: Path, in_one_batch: bool, database: int = 0) -> None:
         self.in_one_batch = in_one_batch
@@ -108,7 +111,7 @@ class LocalTarget:
                 other.set_strings([b"a", b"b", LIST_KEY], [b"1", b"2", b"3"])
 
     def check_others(self) -> None:
-        """What was done in one database has changed no other."""
+        """Asserts that commands in one database did not change any other."""
         for other in self.others:
             assert sorted(other.keys) == sorted([b"a", b"b", LIST_KEY])
             assert other.strings([b"a", b"b", LIST_KEY]) == [b"1", b"2", b"3"]
@@ -125,7 +128,7 @@ class LocalTarget:
             spec = resolve(args)
             assert spec.fn is not None
             if not spec.is_write and not self.in_one_batch:
-                with suppress(ReadNeedsLog):  # then as a write
+                with suppress(ReadNeedsLog):  # falls back to the write path
                     return plain(spec.fn(self.database, args, Context(self.engine.applied)))
             with nullcontext() if self.in_one_batch else writing(self.db):
                 return plain(spec.fn(self.database, args, Context(self.engine.applied)))
@@ -138,8 +141,11 @@ def encode(args: Command) -> bytes:
 
 
 def parse_reply(file: Any) -> Any:
-    """A reply: ("+", text), ("-", text), int, bytes, None, a list, or of RESP3 a dict, `Members`, (kind, text), or for
-    a push (">", list)."""
+    """Reads one reply from `file`.
+
+    The result is ("+", text), ("-", text), int, bytes, None or a list; in RESP3 also a dict, `Members`, (kind, text),
+    or (">", list) for a push.
+    """
     line = file.readline()[:-2]
     kind, rest = line[:1], line[1:]
     if kind in (b"+", b"-"):
@@ -162,7 +168,7 @@ def parse_reply(file: Any) -> Any:
 
 
 def plain(reply: Any) -> Any:
-    """A reply value in the form of `parse_reply`."""
+    """Converts a reply value to the form that `parse_reply` returns."""
     if isinstance(reply, Simple):
         return ("+", reply.text)
     if isinstance(reply, RespError):
@@ -187,14 +193,14 @@ def plain(reply: Any) -> Any:
 
 
 def _pairs(reply: Any) -> Any:
-    """Fields with their values, in order."""
+    """Returns the field-value pairs of a reply as a dict or a sorted list."""
     if isinstance(reply, dict) or (reply and isinstance(reply[0], list)):
         return reply if isinstance(reply, dict) else sorted(reply)
     return sorted(zip(reply[::2], reply[1::2], strict=True))
 
 
 def _without_times(reply: Any) -> Any:
-    """What XINFO and XPENDING tell, but for times and how Redis keeps streams."""
+    """Strips times and Redis's internal stream details from an XINFO or XPENDING reply."""
     if isinstance(reply, dict):
         return dict(_without_times([item for item in reply.items() if item[0] not in _LATER_FIELDS]))
     if not isinstance(reply, list | tuple):
@@ -244,7 +250,7 @@ def comparable(args: Command, reply: Any) -> Any:
         return [reply[0], sorted(reply[1])] if reply[0] == b"0" else None
     if name == b"RANDOMKEY" or (name in (b"OBJECT", b"MEMORY") and args[1].upper() != b"IDLETIME"):
         return reply is None
-    if name == b"OBJECT" and type(reply) is int:  # seconds, and some may pass
+    if name == b"OBJECT" and type(reply) is int:  # a time in seconds, which may advance
         return pytest.approx(reply, abs=5)
     if name in (b"TTL", b"PTTL", b"EXPIRETIME", b"PEXPIRETIME") and reply > 0:
         unit_ms = 1 if name.startswith(b"P") else 1000
@@ -253,7 +259,7 @@ def comparable(args: Command, reply: Any) -> Any:
 
 
 def assert_same(redis: Target, ours: Target, commands: list[Command]) -> None:
-    # Redis counts a key whose time has come until somebody looks at it; we do not. SCAN looks at all of them.
+    # Redis counts an expired key until it is accessed; respkv does not. SCAN accesses all of them.
     look = [b"SCAN", b"0", b"COUNT", b"100000"]
     commands = [args for asked in commands for args in ([look, asked] if asked[0].upper() == b"DBSIZE" else [asked])]
     redis.reset()

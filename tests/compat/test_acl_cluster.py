@@ -10,7 +10,7 @@ import redis
 
 from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 
-START_S = 60.0  # four nodes at once, maybe beside other work
+START_S = 60.0  # four nodes start at once, possibly on a busy machine
 
 
 @pytest.fixture(scope="module")
@@ -90,7 +90,7 @@ def test_a_node_that_was_down_catches_up_on_acl_changes(cluster: TestCluster) ->
 
 
 def test_a_partitioned_node_enforces_its_last_known_users(cluster: TestCluster) -> None:
-    """Above all it does not let anybody in whom the cluster has shut out."""
+    """In particular, it must not admit a user that the cluster has locked out."""
     node = without_shard_0(cluster)
     cluster.nodes[0].call("ACL", "SETUSER", "dave", "on", ">dave", "+@all", "~*")
     cluster.nodes[0].call("ACL", "SETUSER", "default", "off")
@@ -130,7 +130,7 @@ def test_the_acl_record_is_hidden_and_survives_flushall_and_restarts(cluster: Te
 
 
 def test_a_wiped_replica_admits_no_client_until_it_has_the_users(cluster: TestCluster) -> None:
-    """Its configuration alone would let anybody in."""
+    """Its configuration alone would admit any client."""
     node = cluster.followers(0)[0]
     others = [other for other in cluster.nodes if other is not node]
     cluster.nodes[0].call("ACL", "SETUSER", "frank", "on", ">frank", "+@all", "~*")

@@ -61,9 +61,9 @@ def theirs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wire]:
 
 
 def described(line: bytes) -> list[list[bytes]]:
-    """The words of a description, those of single commands in a fixed order: Redis tells these in no particular one.
+    """Splits a user description into words, sorting the per-command rules because Redis does not order them.
 
-    Commands of later versions are left out.
+    Commands of later Redis versions are omitted.
     """
     newer = {spec.name for spec in all_specs() if spec.since > "7.0.15"}
     selectors = [part.strip(b" ()").split(b" ") for part in line.split(b" (")]
@@ -120,7 +120,7 @@ def same(theirs: Wire, steps: list[list[str]]) -> Users:
 
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.lists(st.lists(RULES, max_size=6), min_size=1, max_size=4))
-@example([["+client", "+select"]])  # respkv has subcommands that Redis 7.0 has not
+@example([["+client", "+select"]])  # respkv has subcommands that Redis 7.0 lacks
 @example([["+@all", "-@dangerous", "+keys"], ["-keys", "-@all", "+@read", "-get", "+config|get", "-config"]])
 @example([["on", ">a", ">b", "#" + "b" * 64], ["<a", "!" + "b" * 64, "<zzz"], ["nopass"], [">c", "resetpass"]])
 def test_acl_rules_produce_the_same_users_as_in_redis(theirs: Wire, steps: list[list[str]]) -> None:
@@ -136,7 +136,7 @@ def test_a_category_rule_is_described_by_its_category_name(theirs: Wire, categor
 
 
 def verdict(users: Users, args: list[bytes]) -> str:
-    """As ACL DRYRUN tells it."""
+    """Returns the result of the permission check in the format of ACL DRYRUN."""
     try:
         spec = resolve(args)
     except RespError as error:

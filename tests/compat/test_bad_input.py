@@ -56,7 +56,7 @@ GOOD = b"*1\r\n$4\r\nPING\r\n*2\r\n$4\r\nECHO\r\n$2\r\nhi\r\n"
 
 
 def until_closed(port: int, data: bytes, last: bytes = b"\r\nQUIT\r\n", timeout_s: float = 3.0) -> bytes:
-    """What a server answers to `data` and then `last`, until it closes."""
+    """Sends `data` and then `last`, and returns the server's output until it closes the connection."""
     said = b""
     with socket.create_connection(("127.0.0.1", port), timeout_s) as raw:
         try:
@@ -64,7 +64,7 @@ def until_closed(port: int, data: bytes, last: bytes = b"\r\nQUIT\r\n", timeout_
             while part := raw.recv(65536):
                 said += part
         except ConnectionError:
-            pass  # closed with something unread
+            pass  # closed with unread data
         except TimeoutError:
             said += b"(and waits)"
     return said
@@ -174,12 +174,12 @@ def read_exactly(raw: socket.socket, count: int) -> bytes:
     return data
 
 
-# --- too much ---
+# --- overload ---
 
 
 @contextmanager
 def many_files(count: int) -> Iterator[None]:
-    """This process may open `count` files."""
+    """Raises this process's open file limit to `count`."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < count:
         if hard < count:
@@ -214,7 +214,7 @@ def test_almost_10000_idle_clients_use_little_memory_and_delay_no_other_client(s
     ids=["100,000 reads", "500 reads of 4 MB", "100,000 writes"],
 )
 def test_unread_replies_use_bounded_memory(single: NodeProcess, command: bytes, count: int, value_bytes: int) -> None:
-    """The server stops reading such a client; the others are served meanwhile, and it gets everything in the end."""
+    """The server stops reading from such a client and serves the others. The client eventually gets all replies."""
     with single.client() as client, single.connect() as raw:
         client.set("key", b"v" * value_bytes)
         before = peak = single.memory_bytes()
@@ -240,7 +240,7 @@ def test_unread_replies_use_bounded_memory(single: NodeProcess, command: bytes, 
 
 
 def test_a_client_over_its_output_limit_is_closed_and_logged(single: NodeProcess) -> None:
-    """It gets what was on the way, and then the end; what it had asked for is not kept for it."""
+    """The client gets the data in flight and then EOF. Its remaining replies are discarded."""
     with single.client() as client, setting(single, "client-output-buffer-limit", "normal 2mb 0 0", "normal 0 0 0"):
         client.set("key", b"v" * (4 << 20))
         before = single.memory_bytes()
@@ -276,7 +276,7 @@ def test_clients_that_trickle_partial_commands_block_no_other_client(
         tricklers = [stack.enter_context(closing(single.connect())) for _ in range(count)]
         for raw in tricklers:
             raw.sendall(start)
-        costliest_s = 0.0  # in processor time of the server
+        costliest_s = 0.0  # in CPU time of the server
         for _ in range(5):
             for raw in tricklers:
                 raw.sendall(piece)
@@ -399,7 +399,7 @@ def test_unauthenticated_clients_are_restricted_as_in_redis(single: NodeProcess,
 
 
 def test_a_full_disk_refuses_writes_and_serves_reads(cluster: TestCluster) -> None:
-    """Enough headroom asked for makes any disk full."""
+    """A large enough headroom setting makes any disk count as full."""
     keys = [cluster.keys_of_shard(shard, 1)[0] for shard in range(3)]
     node, other = cluster.nodes[0], cluster.nodes[1]
     led_here = keys[next(shard for shard, name in cluster.leaders().items() if name == node.name)]
@@ -410,7 +410,7 @@ def test_a_full_disk_refuses_writes_and_serves_reads(cluster: TestCluster) -> No
             for command in (f"SET {led_here} x", f"INCR {led_here}", f"DEL {led_here}", "FLUSHALL", "MSET a 1 b 2 c 3"):
                 assert until_closed(node.port, command.encode() + b"\r\n").startswith(b"-MISCONF "), command
             reply = until_closed(other.port, f"SET {led_here} x\r\n".encode())
-            assert reply.startswith(b"-MISCONF "), "the leader refuses what others forward"
+            assert reply.startswith(b"-MISCONF "), "the leader must reject forwarded writes"
             assert b"not applied" in reply
             assert client.get(led_here) == elsewhere.get(led_here) == b"before"
             assert client.mget(keys)
@@ -419,7 +419,7 @@ def test_a_full_disk_refuses_writes_and_serves_reads(cluster: TestCluster) -> No
         assert elsewhere.get(led_here) == b"after"
 
 
-# --- the port of the other nodes ---
+# --- the peer port ---
 
 
 def test_garbage_on_the_peer_port_is_disconnected_without_a_reply(cluster: TestCluster) -> None:
@@ -468,7 +468,7 @@ def test_random_bytes_on_every_port_break_only_their_own_connection(cluster: Tes
 
 
 def test_a_peer_that_sends_garbage_is_disconnected_and_stops_no_node(cluster: TestCluster) -> None:
-    """It knows the secret and its messages check, but no node in order says them: the link ends with one log line."""
+    """The peer is authenticated but sends messages that no correct node would. The link closes with one log line."""
     node = cluster.nodes[1]
     garbage: list[Any] = [
         [[0, 0, "term"]], [[0, 99, 1, 0, 0, 0, 1.0, []]], [[0, -1]], [[77, 0]], [5], [[]], [[20, 1, 1, -1, b"\xff"]],
@@ -493,7 +493,7 @@ def complaints(node: NodeProcess) -> int:
 
 
 def pose(node: NodeProcess, name: str, messages: Any) -> None:
-    """Says `messages` to `node` on a link that it takes for that of node `name`, until it has had enough."""
+    """Connects to `node` as the peer `name` and sends `messages` until it closes the link."""
     config = load(node.directory / "respkv.toml", {})
     topology = Topology.from_config(config)
     shake = Handshake(config.cluster.secret.encode(), dialer=True)
@@ -508,7 +508,7 @@ def pose(node: NodeProcess, name: str, messages: Any) -> None:
 
 @contextmanager
 def flooded(nodes: Sequence[NodeProcess], count: int) -> Iterator[None]:
-    """`count` strangers at the peer port of each node, who come back as soon as they are thrown out."""
+    """Keeps `count` unauthenticated connections on each node's peer port, reconnecting whenever one is closed."""
     over = threading.Event()
     strangers: dict[socket.socket, int] = {}
 
@@ -542,8 +542,8 @@ def flooded(nodes: Sequence[NodeProcess], count: int) -> Iterator[None]:
 
 
 def test_a_flood_of_half_open_handshakes_does_not_keep_a_peer_from_connecting(cluster: TestCluster) -> None:
-    """A node that restarts still finds its peers while strangers occupy the peer ports of the others."""
-    victim, *others = cluster.nodes  # it is the first node that dials the others
+    """A restarted node still reaches its peers while unauthenticated connections occupy their peer ports."""
+    victim, *others = cluster.nodes  # the first node dials the others
     with flooded(others, 250):
         victim.kill()
         victim.start()
@@ -554,7 +554,7 @@ def test_a_flood_of_half_open_handshakes_does_not_keep_a_peer_from_connecting(cl
 
 
 def test_half_open_handshakes_use_bounded_memory_and_cause_no_election(cluster: TestCluster) -> None:
-    """They come faster than they time out: few are kept, the links stay, nobody is elected, clients are served."""
+    """Handshakes arrive faster than they time out. Few are kept, peer links stay up and clients are served."""
     node = cluster.nodes[1]
     before, terms = node.memory_bytes(), {shard: fields["term"] for shard, fields in node.shards().items()}
     half = Handshake(b"no matter", dialer=True).take_output()
@@ -571,4 +571,4 @@ def test_half_open_handshakes_use_bounded_memory_and_cause_no_election(cluster: 
         assert node.memory_bytes() - before < 48 << 20
         assert node.info()["peers_connected"] == "2"
     assert {shard: fields["term"] for shard, fields in node.shards().items()} == terms
-    assert node.log().count("peer_refused") < 500, "of many only some are logged"
+    assert node.log().count("peer_refused") < 500, "refusals must be logged at a limited rate"

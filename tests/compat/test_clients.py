@@ -20,7 +20,7 @@ NODES = ["n1", "n2", "n3"]
 
 @pytest.fixture(params=NODES)
 def node(request: pytest.FixtureRequest, cluster: TestCluster) -> NodeProcess:
-    """Each node in turn: what holds must hold on all."""
+    """Parametrizes a test over every node of the cluster."""
     return cluster[request.param]
 
 
@@ -69,7 +69,7 @@ def test_set_options(client: redis.Redis) -> None:
 
 
 def test_the_cluster_timeout_is_shorter_than_the_redis_py_socket_timeout() -> None:
-    patience_s = redis.Redis().connection_pool.connection_kwargs["socket_timeout"]  # None: for ever, before version 8
+    patience_s = redis.Redis().connection_pool.connection_kwargs["socket_timeout"]  # None (no timeout) before version 8
     assert patience_s is None or load(environ={}).cluster_timeout_ms / 1000 <= patience_s - 0.5
 
 
@@ -140,7 +140,7 @@ def test_pipelines_reply_in_order_and_read_their_own_writes(client: redis.Redis)
 def test_gets_are_answered_and_counted_the_same_on_every_path(
     cluster: TestCluster,
 ) -> None:
-    """Led here or elsewhere, behind a SET of the same pipeline or not, of another type, absent."""
+    """Covers local and remote leaders, GETs with and without a preceding SET, wrong types and missing keys."""
     keys = [f"key-{number}" for number in range(60)]
     with cluster.nodes[0].client() as client:
         client.mset({key: f"old-{key}" for key in keys})
@@ -266,7 +266,7 @@ def test_asyncio_clients_work_concurrently(node: NodeProcess) -> None:
     assert asyncio.run(asyncio.wait_for(run(), 120)) == 600
 
 
-# --- about the server ---
+# --- server introspection ---
 
 
 def test_server_introspection_commands_work_through_redis_py(client: redis.Redis, node: NodeProcess) -> None:

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="re
 
 
 class Ports(NamedTuple):
-    """Of one node."""
+    """The ports of one node."""
 
     plain: int
     tls: int
@@ -35,7 +35,7 @@ Pair = tuple[Ports, Ports]
 
 @pytest.fixture(scope="module")
 def authority(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory with the certificate of an authority, and what it has signed for all nodes."""
+    """A directory with a CA certificate and the certificate that it signed for all nodes."""
     directory, ca = tmp_path_factory.mktemp("authority"), trustme.CA()
     issued = ca.issue_cert("localhost", HOST)
     ca.cert_pem.write_to_path(directory / "ca")
@@ -100,12 +100,12 @@ def first_row(wire: Wire) -> Any:
 
 
 def pairs(reply: Any) -> dict[bytes, Any]:
-    """A map as either protocol has it."""
+    """Converts a map reply of either protocol to a dict."""
     return reply if isinstance(reply, dict) else dict(zip(reply[::2], reply[1::2], strict=True))
 
 
 def form(reply: Any, ports: Pair) -> Any:
-    """The reply without what differs between two clusters."""
+    """Strips the values that differ between clusters from a reply."""
     if isinstance(reply, list):
         return [form(item, ports) for item in reply]
     if isinstance(reply, dict):
@@ -118,7 +118,7 @@ def form(reply: Any, ports: Pair) -> Any:
 
 @contextmanager
 def connected(ports: Ports, authority: Path | None, protocol: int) -> Iterator[Wire]:
-    """With an authority the connection speaks TLS."""
+    """Opens a connection, over TLS if `authority` is given."""
     with Wire(ports.plain if authority is None else ports.tls) as wire:
         if authority is not None:
             context = ssl.create_default_context(cafile=authority / "ca")
@@ -128,7 +128,7 @@ def connected(ports: Ports, authority: Path | None, protocol: int) -> Iterator[W
 
 
 def told(ports: Pair, kind: str, protocol: int, authority: Path | None) -> list[Any]:
-    """What CLUSTER SLOTS and SHARDS tell of leader and follower, and where the follower sends clients."""
+    """Returns the CLUSTER SLOTS and SHARDS entries of leader and follower, and the follower's redirection."""
     with connected(ports[0], authority, protocol) as leader, connected(ports[1], authority, protocol) as follower:
         for wire in (leader, follower):
             assert wire(f"CONFIG SET cluster-preferred-endpoint-type {kind}") == b"OK"
@@ -155,7 +155,7 @@ def test_endpoints_are_reported_as_in_redis(
 
 
 def test_a_failed_replica_is_reported_as_in_redis(cluster: TestCluster) -> None:
-    """In a Redis Cluster, too, it is then `fail` in CLUSTER SHARDS, flagged and disconnected in NODES, not in SLOTS."""
+    """As in Redis Cluster, it is `fail` in SHARDS, flagged and disconnected in NODES, and absent from SLOTS."""
     leader, gone = cluster.leader(0), cluster.followers(0)[0]
     gone.kill()
     try:

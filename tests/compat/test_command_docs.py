@@ -23,15 +23,15 @@ from tests.support.cluster import NodeProcess
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 
-# Facts that differ on purpose: the history of a refused command is that of what is not there, and some commands cost
-# less or more here.
+# Intentional differences: the history of a rejected command describes features that do not exist here, and some
+# commands have a different complexity.
 DIFFERENT = {
     **{f"cluster|{name.lower()}": {b"complexity", b"history"} for name in REFUSED},
     "cluster|count-failure-reports": {b"complexity"},
     "cluster|countkeysinslot": {b"complexity"},
     "cluster|getkeysinslot": {b"complexity"},
     "bitop": {b"arguments"},  # 7.0 does not name the operations
-    "migrate": {b"arguments", b"complexity"},  # refused
+    "migrate": {b"arguments", b"complexity"},  # always rejected
     "swapdb": {b"complexity"},
 }
 
@@ -48,7 +48,7 @@ ANY: Version = (99,)
 
 
 class Recorder:
-    """A file that keeps what was read from it."""
+    """A file wrapper that records the bytes read from it."""
 
     def __init__(self, file: Any) -> None:
         self.file = file
@@ -66,7 +66,7 @@ class Recorder:
 
 
 class Docs:
-    """COMMAND DOCS of one server; `raw` has the bytes of its answers about one command each."""
+    """COMMAND DOCS of one server. `raw` holds the raw reply for each command."""
 
     def __init__(self, target: SocketTarget) -> None:
         self.target = target
@@ -80,11 +80,15 @@ class Docs:
         return recorder.data, reply
 
     def is_later(self, name: str) -> bool:
-        """Whether something of it is of a later version than 7.0."""
+        """Whether any part of the command was added after Redis 7.0."""
         return _as_of(LAST, self.fields[name]) != _as_of(ANY, self.fields[name])
 
     def of(self, name: str, *, whole: bool) -> bytes | Fields:
-        """All bytes, with facts for sentences, if it is `whole` and none may differ; else the fields that may not."""
+        """Returns the comparable documentation of a command.
+
+        If `whole` is set and no field may differ, that is the raw reply with descriptive text reduced to facts.
+        Otherwise it is the fields that must match.
+        """
         fields, facts = _as_of(LAST, self.fields[name]), _facts(self.fields[name])
         is_container = any(field == b"subcommands" for field, _ in fields)
         if name not in DIFFERENT and not is_container and whole:
@@ -96,12 +100,12 @@ class Docs:
         return [(field, _told(field, value, facts)) for field, value in fields if field not in skipped]
 
     def tokens(self, name: str, version: Version) -> set[bytes]:
-        """The words that clients send as they are, in upper case."""
+        """Returns the command's literal keywords in upper case."""
         return {token.upper() for token in _tokens(dict(_as_of(version, self.fields[name])).get(b"arguments", []))}
 
 
 def _pairs(reply: Any) -> Fields:
-    """A map, of either protocol, with its order."""
+    """Converts a map reply of either protocol to ordered fields."""
     return list(reply.items()) if isinstance(reply, dict) else list(zip(reply[::2], reply[1::2], strict=True))
 
 
@@ -110,7 +114,7 @@ def _version(text: bytes) -> Version:
 
 
 def _as_of(version: Version, fields: Fields) -> Fields:
-    """Without the arguments and the history of later versions."""
+    """Removes the arguments and history entries that are newer than `version`."""
     kept: Fields = []
     for field, value in fields:
         if field == b"arguments":
@@ -124,7 +128,7 @@ def _as_of(version: Version, fields: Fields) -> Fields:
 
 
 def _facts(fields: Fields) -> dict[bytes, bytes]:
-    """Each sentence with what must be the same in other words: the first cost, the commands that replace this one."""
+    """Maps each descriptive text to the facts that must match: the first complexity, or the replacement commands."""
     found = {}
     for field, value in fields:
         if field == b"summary":
@@ -139,7 +143,7 @@ def _facts(fields: Fields) -> dict[bytes, bytes]:
 
 
 def _told(field: bytes, value: Any, facts: dict[bytes, bytes]) -> Any:
-    """The facts of a field, or of its value in other words."""
+    """Reduces the descriptive text in a field's value to its facts."""
     if field == b"history":
         return [since for since, _ in value]
     return facts.get(value, value) if isinstance(value, bytes) else value
@@ -193,11 +197,11 @@ def test_command_docs_match_redis_7_0(both: tuple[Docs, Docs], version: Version)
 
 
 def test_version_independent_command_docs_match_redis(both: tuple[Docs, Docs], version: Version) -> None:
-    """Group, version, and that clients may send each word that respkv tells of: newer versions know more words."""
+    """Compares group and version, and checks that Redis knows every keyword that respkv documents."""
     theirs, ours = both
     for name in set(ours.fields) & set(theirs.fields):
         own, real = dict(ours.fields[name]), dict(theirs.fields[name])
         assert (name, own[b"group"]) == (name, real[b"group"])
-        assert own[b"since"] == real[b"since"] or name == "client|pause", name  # which 8.8 calls older
+        assert own[b"since"] == real[b"since"] or name == "client|pause", name  # Redis 8.8 reports an earlier version
         if b"arguments" not in DIFFERENT.get(name, ()):
             assert ours.tokens(name, version) - OF_VALKEY.get(name, set()) <= theirs.tokens(name, version), name

@@ -30,14 +30,14 @@ FIXED_HERE = (FIXED.keys() - IMMUTABLE) | {
     "min-slaves-to-write", "cluster-slave-no-failover",
 }  # fmt: skip
 NOT_COMPARED = FIXED_HERE | {
-    "activedefrag",  # what Redis says depends on its allocator
-    "appendonly",  # yes here
-    "proto-max-bulk-len",  # 2 GiB at the most here
-    "requirepass",  # any text
-    "tls-protocols",  # Redis does not look at it before there is a port of TLS
+    "activedefrag",  # Redis's reply depends on its allocator
+    "appendonly",  # always yes in respkv
+    "proto-max-bulk-len",  # at most 2 GiB in respkv
+    "requirepass",  # accepts any text
+    "tls-protocols",  # Redis validates it only when a TLS port is set
 }
-# A number of clients is refused by the system's limit of open files, of which each server keeps some. Little memory for
-# clients closes the one that asks, and Redis takes the largest sizes for percentages.
+# The open file limit caps the number of clients, and each server reserves a different share of it. A small client
+# memory limit disconnects the caller, and Redis reads the largest sizes as percentages.
 LEFT_OUT = {
     "maxclients": ("1000000", "2147483647", "2147483648", "4294967295"),
     "maxmemory-clients": ("1", "01", "500", "501", "1000000", "1kb", "1k", "12b", "18446744073709551615",
@@ -106,7 +106,7 @@ SHOWN = "timeout", "hz", "maxmemory*", "*-priority", "*-max-*list-*", "lua-*", "
 
 
 class Both:
-    """The same to both servers; `theirs` and `ours` are Redis and respkv."""
+    """Sends the same commands to both servers: `theirs` is Redis and `ours` is respkv."""
 
     def __init__(self, *ports: int) -> None:
         self.theirs, self.ours = (SocketTarget(port) for port in ports)

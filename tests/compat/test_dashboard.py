@@ -78,7 +78,7 @@ def test_the_overview_describes_the_cluster(site: Site, client: redis.Redis) -> 
     assert node["by_command"]["set"]["calls"] >= 1
     slow = [entry["command"] for entry in seen["slow"]]
     assert f"SET {HOSTILE} 1" in slow
-    assert "INFO everything" not in slow  # which it has asked itself
+    assert "INFO everything" not in slow  # the dashboard's own command
 
 
 def test_without_a_password_only_local_host_names_are_accepted(site: Site) -> None:
@@ -114,7 +114,7 @@ def test_a_browser_renders_the_page_and_executes_no_user_content(
     site: Site, client: redis.Redis, tmp_path: Path
 ) -> None:
     client.set(HOSTILE, "1")
-    client.config_set("slowlog-log-slower-than", -1)  # it stays among the newest
+    client.config_set("slowlog-log-slower-than", -1)  # keeps the entry among the newest
     command = ["chromium", "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"]
     command += ["--disable-background-networking", f"--user-data-dir={tmp_path}", "--virtual-time-budget=5000"]
     command += ["--dump-dom", f"http://127.0.0.1:{site.port}/"]

@@ -33,7 +33,7 @@ from tests.support.running import Wire, eventually, redis, respkv
 databases = st.integers(0, DATABASES_MAX - 1)
 
 
-# --- where keys lie
+# --- key placement
 
 
 @given(number=databases, key=st.one_of(st.binary(max_size=30), st.binary(max_size=9).map(b"{t}".__add__)))
@@ -72,7 +72,7 @@ def test_a_shard_runs_commands_in_the_database_the_client_selected(leader: Leade
 
 
 def test_flushdb_clears_one_database_durably_and_on_replicas(leader: Leader, tmp_path: Path) -> None:
-    """Also in the same entry as what comes before and behind, after a restart, and on a replica."""
+    """The flush shares an entry with the commands before and after it, and must hold after a restart."""
 
     def run(*lines: tuple[int, str]) -> list[object]:
         return leader.apply(Ops([sent_by(number, b"", line.encode().split()) for number, line in lines]))
@@ -117,7 +117,7 @@ def test_reserved_keys_are_rejected_on_every_path(tmp_path: Path) -> None:
             for command in commands:
                 assert "are reserved" in str(wire.reply()), command
         assert [wire(line) for line in ("SELECT 1", "SET a secret", "GET a", "SELECT 0")][2] == b"secret"
-        assert "are reserved" in str(wire([b"GET", prefix_of(1) + b"a"]))  # whose value is at hand
+        assert "are reserved" in str(wire([b"GET", prefix_of(1) + b"a"]))  # its value is cached
         assert [wire("MULTI"), type(wire(put)), type(wire("EXEC"))] == [b"OK", hiredis.ReplyError, hiredis.ReplyError]
         assert wire([b"SET", b"\0other", b"1"]) == b"OK"
         assert [wire([b"GET", b"\0other"]), wire("DBSIZE")] == [b"1", 2]
@@ -150,7 +150,7 @@ def lines(text: str) -> list[str]:
 
 @pytest.mark.parametrize("options", [(), ("--cluster-shards", "3")])
 def test_database_commands_match_redis(tmp_path: Path, options: tuple[str, ...]) -> None:
-    """Command by command, and all at once."""
+    """Runs the commands both unpipelined and as one pipeline."""
     commands = lines(CONVERSATION)
     with redis(tmp_path) as theirs, respkv(tmp_path, *options) as ours, Wire(theirs) as redis_wire, Wire(ours) as wire:
         for command in commands:
@@ -161,18 +161,19 @@ def test_database_commands_match_redis(tmp_path: Path, options: tuple[str, ...])
             each.reply()
         for command in commands:
             replies = [sorted_keys(command, each.reply()) for each in (wire, redis_wire)]
-            assert command.startswith("INFO") or str(replies[0]) == str(replies[1]), command  # it waits for no write
+            # INFO does not wait for earlier writes.
+            assert command.startswith("INFO") or str(replies[0]) == str(replies[1]), command
 
 
 def sorted_keys(command: str, reply: Any) -> Any:
-    """Keys come in any order."""
+    """Sorts the keys in a reply, since their order is unspecified."""
     if command.startswith("KEYS") and isinstance(reply, list):
         return sorted(reply)
     return re.sub(rb"avg_ttl=\d+", b"", reply) if command.startswith("INFO") else reply
 
 
 def told(port: int) -> list[object]:
-    """What others hear of clients that are not in database 0."""
+    """Returns what other clients observe of clients that are not in database 0."""
     with Wire(port) as wire, Wire(port) as subscriber, Wire(port) as monitor, Wire(port) as caching:
         wire("CONFIG SET notify-keyspace-events KEA")
         subscriber("PSUBSCRIBE __key*__:*")
@@ -186,7 +187,8 @@ def told(port: int) -> list[object]:
         assert b" db=1 " in replies[-1]  # type: ignore[operator]
         heard = [subscriber.reply() for _ in range(10)]
         seen = [str(monitor.reply()) for _ in range(10)]
-        seen = sorted(re.sub(r"[\d.]+ \[(\d+) .*?\]", r"\1", line) for line in seen)  # Redis shows EXEC at its end
+        # Redis shows EXEC after the queued commands.
+        seen = sorted(re.sub(r"[\d.]+ \[(\d+) .*?\]", r"\1", line) for line in seen)
         return [replies[:-1], heard, seen, caching.reply()]
 
 

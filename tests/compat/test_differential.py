@@ -87,7 +87,7 @@ def test_float_arithmetic_matches_long_double(redis: Target, ours: Target, pairs
 
 
 def compare(redis: Target, directory: Path, seed: int, steps: int) -> None:
-    """Lets replicas of a shard and Redis carry out the same history."""
+    """Runs the same history on a shard's replicas and on Redis, and compares them."""
     history = History(seed)
     with pytest.MonkeyPatch.context() as patch:
         small_pages(patch, random.Random(seed))
@@ -103,7 +103,7 @@ def compare(redis: Target, directory: Path, seed: int, steps: int) -> None:
 
 @pytest.mark.parametrize("worker", range(2))
 def test_replicas_end_in_the_same_state_as_redis(redis: Target, tmp_path: Path, worker: int) -> None:
-    """Random histories on keys of every type, for `SECONDS` of processor time, from `SEED` on."""
+    """Runs random histories on keys of every type for `SECONDS` of CPU time, starting at `SEED`."""
     end = time.process_time() + float(os.environ.get("SECONDS") or 4)
     for seed in count(int(os.environ.get("SEED") or 0) + worker, 2):
         compare(redis, tmp_path / str(seed), seed, 150)
@@ -126,7 +126,7 @@ _applied = Pages.applied
 def test_histories_detect_pages_that_are_ahead_of_the_applied_state(
     redis: Target, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, mistake: Any
 ) -> None:
-    """Those that a dropped run has changed, and those whose entry is not applied yet."""
+    """Covers pages changed by a discarded execution, and pages whose entry is not applied yet."""
     monkeypatch.setattr(Pages, name, mistake)
     with pytest.raises(AssertionError):
         deque((compare(redis, tmp_path / str(seed), seed, 60) for seed in range(20)), maxlen=0)
@@ -154,7 +154,7 @@ sorts = call(
 
 
 def has_one_order(args: Command) -> bool:
-    """Whether Redis says what comes first: not where weights of texts may be equal, or in a set that is not sorted."""
+    """Whether Redis defines the result order. It does not when text weights may tie, or for an unsorted set."""
     options = {word.upper() for word in args[2:]}
     if b"BY" not in options:
         return True
@@ -278,7 +278,7 @@ def test_object_encodings_match_redis(redis: SocketTarget, ours: Target, stored:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_collection_encodings_match_redis_after_any_changes(redis: SocketTarget, ours: Target, seed: int) -> None:
-    """Also when what made one large is removed."""
+    """This includes removing the elements that made a collection large."""
     rng = Random(seed)
     redis.reset()
     ours.reset()
@@ -306,7 +306,7 @@ def test_replacing_a_large_value_keeps_the_hashtable_encoding(redis: SocketTarge
 
 
 def test_command_info_matches_redis(redis: SocketTarget) -> None:
-    """But for notes, which are in our own words, and the arity of what takes an option of 7.2 (`WITHSCORE`)."""
+    """Ignores notes, which have our own wording, and the arity of commands with a Redis 7.2 option (`WITHSCORE`)."""
 
     def canonical(entry: list[Any]) -> list[Any]:
         specs = [dict(zip(spec[::2], spec[1::2], strict=True)) | {b"notes": b""} for spec in entry[8]]
@@ -319,6 +319,6 @@ def test_command_info_matches_redis(redis: SocketTarget) -> None:
 
     for name in sorted(name for name, spec in COMMANDS.items() if spec.kind == "data" and name.islower()):
         theirs = redis.run([[b"COMMAND", b"INFO", name]])[0][0]
-        if theirs is None:  # of a later version
+        if theirs is None:  # a command of a later Redis version
             continue
         assert canonical(plain(info(COMMANDS[name]))) == canonical(theirs), name

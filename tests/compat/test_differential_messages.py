@@ -23,7 +23,7 @@ from tests.support.cluster import NodeProcess
 pytestmark = [
     pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH"),
     pytest.mark.filterwarnings("ignore:Generating overly large repr"),
-    pytest.mark.timeout(600),  # a failure is made small first
+    pytest.mark.timeout(600),  # shrinking a failure takes time
 ]
 
 CLIENTS = 3
@@ -37,7 +37,7 @@ anything = st.one_of(string_commands, key_commands, commands).filter(
 
 
 class Messages(RuleBasedStateMachine):
-    """Three clients of each server; `ports` are those of Redis and of respkv."""
+    """Drives three clients of each server. `ports` are those of Redis and of respkv."""
 
     ports: tuple[int, int] = (0, 0)
 
@@ -58,7 +58,7 @@ class Messages(RuleBasedStateMachine):
                 listener.close()
 
     def step(self, client: int, args: Command) -> None:
-        """One command, and what all clients have got after it."""
+        """Sends one command and compares what every client has received afterwards."""
         self.history.append((client, args))
         theirs, ours = (side[client].gather(args) for side in self.sides)
         self.compare(client, args, theirs, ours)
@@ -67,7 +67,7 @@ class Messages(RuleBasedStateMachine):
             self.compare(number, args, theirs, ours)
 
     def compare(self, client: int, args: Command, theirs: list[Any], ours: list[Any]) -> None:
-        """Messages of ours may come a little later than Redis's: behind the reply to what caused them."""
+        """Compares one client's output. respkv may deliver a message after the reply to the command that caused it."""
         deadline = time.monotonic() + LATE_S
         while len(ours) < len(theirs) and time.monotonic() < deadline:
             time.sleep(0.002)
@@ -101,7 +101,7 @@ class Messages(RuleBasedStateMachine):
 
     @rule(client=clients, protocol=st.sampled_from([b"2", b"3"]))
     def hello(self, client: int, protocol: bytes) -> None:
-        """What it tells about the server is another server's."""
+        """Switches the protocol. The server details in the reply differ and are not compared."""
         self.history.append((client, [b"HELLO", protocol]))
         theirs, ours = (side[client].gather([b"HELLO", protocol]) for side in self.sides)
         assert list(map(type, ours)) == list(map(type, theirs)), (theirs, ours, self.history)
@@ -112,9 +112,9 @@ class Messages(RuleBasedStateMachine):
 
 
 def comparable_all(args: Command, replies: list[Any]) -> list[Any]:
-    """What came after a command: its reply as such, and messages as they are."""
+    """Normalizes the output after a command: the reply is made comparable, and messages stay unchanged."""
     if args[0].upper() in (b"PUBSUB", b"UNSUBSCRIBE", b"PUNSUBSCRIBE", b"SUNSUBSCRIBE"):
-        return sorted(repr(word) for reply in replies for word in flat(reply))  # Redis keeps channels without an order
+        return sorted(repr(word) for reply in replies for word in flat(reply))  # Redis does not order channels
     messages: list[Any] = []
     for _, run in groupby(filter(is_message, replies), key=lambda message: of_message(message)[-2:]):
         messages += sorted(run, key=by_pattern)
@@ -126,7 +126,7 @@ def of_message(reply: Any) -> list[Any]:
 
 
 def by_pattern(message: Any) -> bytes:
-    """Behind those for the channel itself; Redis keeps patterns without an order."""
+    """Sort key that puts pattern messages after channel messages, because Redis does not order patterns."""
     kind, name, *_ = of_message(message)
     return bytes(name) if kind == b"pmessage" else b""
 
@@ -138,7 +138,7 @@ def is_message(reply: Any) -> bool:
 
 
 def flat(reply: Any) -> list[Any]:
-    """The words of a reply, lists in lists as one."""
+    """Flattens the nested lists of a reply."""
     if isinstance(reply, list | tuple):
         return [word for item in reply for word in flat(item)]
     return [reply]

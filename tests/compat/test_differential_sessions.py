@@ -25,7 +25,7 @@ from tests.support.cluster import NodeProcess, TestCluster
 
 pytestmark = [
     pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH"),
-    pytest.mark.timeout(600),  # a failure is made small first
+    pytest.mark.timeout(600),  # shrinking a failure takes time
     pytest.mark.filterwarnings("ignore:Generating overly large repr"),
 ]
 
@@ -35,7 +35,7 @@ some_keys = st.lists(st.sampled_from([b"{one}a", b"{one}b", b"{one}c"]), min_siz
 
 
 def is_in_one_slot(args: Command) -> bool:
-    """All its keys are where those of the other commands are, so that a transaction may hold it."""
+    """Whether all keys of the command are in the shared slot, so that it can be part of a transaction."""
     try:
         return {slot_of(key) for key in spec_keys(resolve(args), args)} <= {slot_of(b"{one}")}
     except RespError:
@@ -54,14 +54,14 @@ databases = st.sampled_from([
 
 
 class Pair:
-    """One client of each side, and what decides which replies it gets."""
+    """One client of each server, and the state that determines the expected replies."""
 
     def __init__(self, redis_port: int, our_port: int) -> None:
         self.sides = [SocketTarget(port) for port in (redis_port, our_port)]
         self.queued: list[Command] | None = None  # inside MULTI
 
     def ask(self, args: Command) -> list[Any]:
-        """The replies of Redis and of respkv."""
+        """Sends a command to both servers and returns the replies of Redis and of respkv."""
         return [side.run([args])[0] for side in self.sides]
 
     def close(self) -> None:
@@ -70,7 +70,7 @@ class Pair:
 
 
 class Sessions(RuleBasedStateMachine):
-    """Three clients of each server."""
+    """Drives three clients of each server."""
 
     redis_port = 0
     our_ports: tuple[int, ...] = ()
@@ -147,7 +147,7 @@ class Sessions(RuleBasedStateMachine):
         self, client: int, other: int, watched: list[bytes], meddling: list[Command], queue: list[Command],
         between: list[Command],
     ) -> None:  # fmt: skip
-        """A whole one, so that most steps are not spent on half of one; somebody else may write meanwhile."""
+        """Runs a complete transaction, so that few steps are spent on partial ones. Another client may interleave."""
         self.watch(client, watched)
         for args in meddling:
             self.command(other, args)
@@ -177,7 +177,7 @@ class Sessions(RuleBasedStateMachine):
 
     @rule(client=clients, protocol=st.sampled_from([b"2", b"3", b"4", b"x"]))
     def hello(self, client: int, protocol: bytes) -> None:
-        """What it tells about the server is another server's; refusals are the same."""
+        """Switches the protocol. The server details in the reply differ, but errors must match."""
         pair = self.pairs[client]
         if pair.queued is None:
             theirs, ours = pair.ask([b"HELLO", protocol])

@@ -22,7 +22,7 @@ members = st.sampled_from([b"a", b"b", b"c", b"d", b"e", b"f", b"none"])
 longitudes = st.one_of(
     st.floats(-180, 180).map(b"%f".__mod__), st.sampled_from([b"180", b"-180", b"-0", b"180.1", b"1e3", b"inf", b"x"])
 )
-# Not at the poles: behind them Redis misses some.
+# Avoid the poles, because Redis misses some members across them.
 latitudes = st.one_of(st.floats(-60, 60).map(b"%f".__mod__), st.sampled_from([b"0", b"85.1", b"-90", b"nan", b""]))
 lengths = st.one_of(
     st.floats(0, 3e6).map(b"%f".__mod__), st.sampled_from([b"0", b"1e4", b"-1", b"inf", b"1e300", b"x"])

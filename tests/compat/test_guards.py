@@ -60,7 +60,7 @@ def block(node: NodeProcess, worker: Wire, command: str) -> None:
 
 
 def assert_not_served(node: NodeProcess, command: str) -> None:
-    """Writes what `command` waits for, and checks that nobody takes it."""
+    """Writes the data that `command` blocks on, and checks that no client consumes it."""
     with Wire(node.port) as wire:
         wire(BLOCKING[command])
         assert wire("LLEN jobs{a}") + wire("XLEN events") == 1  # type: ignore[operator]

@@ -18,7 +18,7 @@ from tests.compat.targets import LIST_KEY, Command, SocketTarget, StringsTarget,
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 
 NAMES = sorted(name for name, spec in COMMANDS.items() if spec.group in ("hash", "set") and spec.since < "7.1")
-# Chance decides what they answer: they are asked for all there is, or for something that is refused.
+# These commands return random results, so the tests request all elements or use invalid arguments.
 RANDOM = (b"SPOP", b"SRANDMEMBER", b"HRANDFIELD")
 
 hash_keys = st.sampled_from([b"{t}h", b"{t}g"])
@@ -31,7 +31,7 @@ scan_options = spliced(
     st.tuples(words(b"COUNT"), st.sampled_from([b"1000", b"0", b"x"])),
     words(b"COUNT", b"TYPE", b"nonsense"),
     max_size=3,
-).map(lambda options: [b"COUNT", b"1000", *options])  # all at once
+).map(lambda options: [b"COUNT", b"1000", *options])  # everything in one call
 counts = st.sampled_from([b"0", b"100", b"9223372036854775807", b"-9223372036854775808", b"x", b"1.5", b""])
 
 

@@ -40,7 +40,7 @@ def test_replies_match_redis(redis: Target, ours: Target, script: list[Command])
 
 
 def test_node_replies_match_redis(redis_port: int, shared_single: NodeProcess) -> None:
-    """Also where an estimate is kept: in transactions, scripts and reads."""
+    """This includes the cached cardinality in transactions, scripts and reads."""
     lines = [
         b"PFADD {t}a 1 2 3", b"PFCOUNT {t}a", b"GET {t}a", b"PFADD {t}a 4", b"MULTI", b"PFCOUNT {t}a", b"EXEC",
         b"GET {t}a", b"PFADD {t}a 5", b"EVAL return_redis.call('PFCOUNT',KEYS[1]) 1 {t}a", b"GET {t}a",

@@ -25,8 +25,8 @@ from tests.support.cluster import wait_until
 _FIRST, _, _LAST = os.environ.get("IMPORT_SEEDS", "0").partition("-")
 SEEDS = range(int(_FIRST), int(_LAST or _FIRST) + 1)
 GENERATIONS = int(os.environ.get("IMPORT_GENERATIONS", "24"))
-STEPS = 20  # in a generation
-COMMANDS = 10  # in a step
+STEPS = 20  # per generation
+COMMANDS = 10  # per step
 SMALL_NODES = "--stream-node-max-entries", 3  # so that approximate trimming removes something
 
 State = dict[tuple[Any, ...], Any]

@@ -10,7 +10,7 @@ import pytest
 from tests.compat.targets import SocketTarget
 from tests.support.cluster import NodeProcess, running_redis
 
-# Their fields are commands, errors and databases: what has happened.
+# Sections whose fields depend on past activity: they are named after commands, errors and databases.
 OF_WHAT_HAPPENED = frozenset(("Commandstats", "Errorstats", "Latencystats", "Keyspace"))
 KINDS = {
     "whole": r"-?\d+",
@@ -24,7 +24,7 @@ KINDS = {
 
 @pytest.fixture(scope="module")
 def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SocketTarget]:
-    """With an append-only file, as we are, and a cluster's node."""
+    """A redis-server in cluster mode with an append-only file, to match a respkv node."""
     options = ("--appendonly", "yes", "--cluster-enabled", "yes")
     with running_redis(tmp_path_factory.mktemp("redis"), *options) as port:
         target = SocketTarget(port)
@@ -44,7 +44,7 @@ def kind(value: str) -> str:
 
 
 def sections(target: SocketTarget) -> dict[str, dict[str, str]]:
-    """INFO as monitoring reads it: a title, then a field and its value in each line."""
+    """Parses INFO as monitoring tools do: a section title, then one field and value per line."""
     [text] = target.run([[b"INFO", b"everything"]])
     found: dict[str, dict[str, str]] = {}
     for part in text.decode().split("\r\n\r\n"):
@@ -80,7 +80,7 @@ def test_client_list_starts_with_the_redis_fields_in_order(redis: SocketTarget, 
 
 
 def test_client_info_buffer_fields_match_redis(redis: SocketTarget, ours: SocketTarget) -> None:
-    """What Redis shows of the client that asks, in one pipeline with what it was answered before."""
+    """CLIENT INFO is pipelined after another command, so that the buffers are not empty."""
 
     def shown(target: SocketTarget) -> dict[str, str]:
         _, text = target.run([[b"ECHO", b"x" * 100], [b"CLIENT", b"INFO"]])

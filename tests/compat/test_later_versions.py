@@ -20,7 +20,7 @@ from tests.compat.targets import LIST_KEY, Command, Target, assert_same
 
 
 def _version() -> tuple[int, ...]:
-    """Of the redis-server in PATH; none without one."""
+    """Returns the version of the redis-server in PATH, or an empty tuple if there is none."""
     if shutil.which("redis-server") is None:
         return ()
     told = subprocess.run(["redis-server", "--version"], capture_output=True, text=True, check=True).stdout
@@ -42,7 +42,7 @@ conditions = st.one_of(
     st.tuples(words(b"IFEQ", b"IFNE"), values),
     st.tuples(words(b"IFDEQ", b"IFDNE"), st.sampled_from([DIGEST, DIGEST.upper(), b"0" * 16])),
 )
-no_digest = st.tuples(words(b"IFDEQ", b"IFDNE"), st.just(b"12"))  # Redis answers twice if GET stands behind it
+no_digest = st.tuples(words(b"IFDEQ", b"IFDNE"), st.just(b"12"))  # Redis replies twice if GET follows it
 changes = st.one_of(
     st.tuples(words(b"BYINT", b"BYFLOAT", b"LBOUND", b"UBOUND"), numbers),
     times,

@@ -90,7 +90,7 @@ def test_django_sessions_work_with_the_cache_backend(node: NodeProcess) -> None:
     location = f"redis://127.0.0.1:{node.port}"
     if not django_settings.configured:
         django_settings.configure(CACHES={"default": {"BACKEND": backend, "LOCATION": location}})
-    caches["default"]  # made by the settings above
+    caches["default"]  # configured by the settings above
     session = SessionStore()
     session["user"] = 7
     session.set_expiry(100)
@@ -153,11 +153,11 @@ def test_aiocache_works(node: NodeProcess) -> None:
     asyncio.run(asyncio.wait_for(job(), 60))
 
 
-# --- what people build on SET NX PX and on INCR and EXPIRE ---
+# --- patterns built on SET NX PX and on INCR and EXPIRE ---
 
 
 class SimpleLock:
-    """The lock of Redis's documentation without its script: a random word, and only its holder takes it away."""
+    """The lock from Redis's documentation, without its script: a random token that only the holder deletes."""
 
     def __init__(self, client: Any, name: str, word: str) -> None:
         self.client, self.name, self.word = client, name, word
@@ -199,7 +199,7 @@ def test_a_lock_is_mutually_exclusive_across_nodes(cluster: TestCluster) -> None
 
 
 def rate_limited(client: Any, user: str, limit: int, window_s: int) -> bool:
-    """The pattern of Redis's documentation: a counter that ends with its window."""
+    """The rate limiter from Redis's documentation: a counter that expires with its window."""
     count = client.incr(f"rate:{user}")
     if count == 1:
         client.expire(f"rate:{user}", window_s)

@@ -23,7 +23,7 @@ WAIT_S = 60.0
 
 
 def received(pubsub: Any, count: int) -> list[dict[str, Any]]:
-    """The next `count` messages, confirmations left out."""
+    """Returns the next `count` messages, skipping subscription confirmations."""
     found: list[dict[str, Any]] = []
     deadline = time.monotonic() + WAIT_S
     while len(found) < count:
@@ -168,7 +168,7 @@ def test_cached_values_are_not_fetched_again(cluster: TestCluster, caches: list[
 
 
 def test_no_client_cache_stays_stale_across_leader_changes(tmp_path: Path) -> None:
-    """Leaders die and come back, frozen ones go on: at the end of it every cache follows every write."""
+    """Leaders are killed, restarted, frozen and resumed. Afterwards every cache must reflect every write."""
     with running_cluster(tmp_path) as cluster, ExitStack() as stack:
         cluster.wait_home()
         steady = cluster["n3"]
@@ -187,7 +187,7 @@ def test_no_client_cache_stays_stale_across_leader_changes(tmp_path: Path) -> No
         cluster["n1"].start()
         cluster.wait_ready()
         follows(2)
-        cluster["n2"].freeze()  # it leads, and will not know that it does so no more
+        cluster["n2"].freeze()  # this leader will not notice that it was deposed
         follows(3)
         cluster["n2"].thaw()
         cluster.wait_ready()

@@ -61,7 +61,7 @@ def run(*words: object, status: int = 0) -> str:
 
 
 def fill(client: redis.Redis) -> None:
-    """With a key of each type, small and large, in two databases."""
+    """Writes a small and a large key of each type in two databases."""
     client.set("string", "x" * 1000)
     client.set("number", 12)
     client.set("expires", "1", ex=1000)
@@ -128,7 +128,7 @@ def test_import_and_export_work_through_pipes(server: respkv.Server, ours: redis
 
 
 def fill_large(client: redis.Redis, last: str) -> None:
-    """With values of more than a megabyte, of which the last item is `last`."""
+    """Writes values of more than a megabyte whose last item is `last`."""
     names = [f"{number:060}" for number in range(25_000)] + [last]
     client.set("string", "x" * 3_000_000 + last)
     client.rpush("list", *names)
@@ -185,7 +185,7 @@ def test_writes_during_the_import_are_replicated(
     try:
         process = respkv_command("import", f"redis://127.0.0.1:{redis_port}", "--url", server.url)
         wait_until(lambda: int(ours.get("counter") or 0) > 500, "writes that follow")
-        theirs.client_kill_filter(_type="replica")  # the link breaks; it goes on where it was
+        theirs.client_kill_filter(_type="replica")  # breaks the link; the import resumes at its offset
         seen = int(ours.get("counter") or 0)
         wait_until(lambda: int(ours.get("counter") or 0) > seen + 500, "writes behind the broken link")
     finally:
@@ -256,7 +256,7 @@ def test_all_masters_of_a_cluster_are_compared(server: respkv.Server, ours: redi
         ours.delete(*(f"key {number}" for number in range(10)))
         assert "10 keys differ" in run("compare", source, "--url", server.url, status=1)
 
-        masters[1].flushall()  # of its own keys
+        masters[1].flushall()  # flushes only this master's keys
         output, _ = process.communicate(timeout=30)
         assert "start again" in output
         assert process.returncode == 1
@@ -283,7 +283,7 @@ def test_an_import_reports_that_it_lost_its_source(server: respkv.Server, ours: 
 def test_ctrl_c_loses_no_write(
     server: respkv.Server, ours: redis.Redis, theirs: redis.Redis, redis_port: int, seed: int
 ) -> None:
-    """At any moment of a stream of writes."""
+    """The signal may arrive at any point in a stream of writes."""
     process = respkv_command("import", f"redis://127.0.0.1:{redis_port}", "--url", server.url)
     assert process.stdout is not None
     while "following" not in process.stdout.readline():

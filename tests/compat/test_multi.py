@@ -74,7 +74,7 @@ MULTI | QUIT
 
 @pytest.fixture(scope="module")
 def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, int]]:
-    """redis-server, and a node with one shard: all keys are together there."""
+    """The ports of redis-server and of a node with one shard, on which all keys are colocated."""
     with ExitStack() as stack:
         theirs = stack.enter_context(redis(tmp_path_factory.mktemp("redis"), "--databases", "1"))
         ours = stack.enter_context(respkv(tmp_path_factory.mktemp("respkv"), "--cluster-shards", "1"))
@@ -89,7 +89,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 
 
 def replies(port: int, lines: list[str], protocol: int, *, pipelined: bool) -> list[bytes]:
-    """The bytes of each reply; the connection's own number is not compared."""
+    """Returns the raw bytes of each reply, or of all replies together if `pipelined`."""
     with Wire(port) as wire:
         wire("FLUSHALL")
         wire(f"HELLO {protocol}")
@@ -104,7 +104,7 @@ def replies(port: int, lines: list[str], protocol: int, *, pipelined: bool) -> l
 
 
 def one_reply(wire: Wire) -> bytes:
-    """The bytes of one reply of any kind."""
+    """Reads the raw bytes of one reply of any type."""
     line = wire.rest_of_line()
     kind, rest = line[:1], line[1:-2]
     if kind in b"$=":
@@ -129,7 +129,7 @@ def test_replies_match_redis(ports: tuple[int, int], conversation: str, protocol
 
 
 def without_what_differs(found: list[bytes]) -> list[bytes]:
-    """The reply of HELLO names the server's version and the connection."""
+    """Masks the HELLO reply, which contains the server version and the client id."""
     return [reply.partition(b"version")[0] if b"modules" in reply else reply for reply in found]
 
 
@@ -142,7 +142,7 @@ def test_transaction_commands_are_in_the_transaction_category() -> None:
 
 
 def far_apart() -> list[str]:
-    """Three keys, one on each shard of three."""
+    """Returns three keys, one on each of three shards."""
     slots = Topology.build([Node("n1", "h", 1, 2, 3)], 3, 1).slots
     found = {slots[slot_of(b"k%d" % number)]: f"k{number}" for number in range(100)}
     return [found[shard] for shard in range(3)]
@@ -269,7 +269,7 @@ def test_the_cluster_view_redirects_to_the_leader(tmp_path: Path) -> None:
             assert other("EXEC") == [2, b"2"]
 
 
-# --- what clients see of each other, limits ---
+# --- interaction between clients, and limits ---
 
 
 def test_a_write_by_another_client_aborts_the_transaction(node: int) -> None:
@@ -339,7 +339,7 @@ def test_queued_commands_are_counted_when_executed(node: int) -> None:
 def test_the_transaction_queue_is_bounded(node: int) -> None:
     with Wire(node) as wire:
         wire("MULTI")
-        with contextlib.suppress(ConnectionError):  # it may close before all is sent
+        with contextlib.suppress(ConnectionError):  # the server may close before everything is sent
             wire.send(*[[b"SET", b"k", bytes(1 << 20)]] * 4)
         assert wire.rest().count(b"QUEUED") < 4  # until the server closes the connection
 

@@ -90,14 +90,14 @@ SET n 1
 
 
 class Listener:
-    """What a subscriber of all patterns hears."""
+    """A client subscribed to all patterns."""
 
     def __init__(self, port: int) -> None:
         self.wire = Wire(port)
         assert self.wire("PSUBSCRIBE __key*")
 
     def heard(self) -> list[tuple[bytes, bytes]]:
-        """Everything up to the message that is published when all is over."""
+        """Returns all events up to the end marker message."""
         found = []
         while True:
             _, _, channel, message = self.wire.reply()  # type: ignore[misc]
@@ -190,7 +190,7 @@ def test_disabled_notifications_emit_nothing(port: int) -> None:
 
 
 def wait_for_peers(wire: Wire, nodes: list[int]) -> None:
-    """Waits until all `nodes` have received what the node of `wire` has sent them so far: links deliver in order."""
+    """Waits until all `nodes` have received everything that `wire`'s node sent them; links deliver in order."""
     for port in nodes:
         with Wire(port) as subscriber:
             subscriber("SUBSCRIBE barrier")
@@ -203,7 +203,7 @@ def test_events_for_all_shards_are_sent_only_on_the_node_that_enabled_them(nodes
         wire("CONFIG SET notify-keyspace-events E$")
         wait_for_peers(wire, nodes)
         here, elsewhere = Listener(nodes[0]), Listener(nodes[1])
-        keys = [b"key-%d" % i for i in range(20)]  # on all shards; nodes hold two of three
+        keys = [b"key-%d" % i for i in range(20)]  # on all shards; each node holds two of the three
         for key in keys:
             writer([b"SET", key, b"1"])
         heard = {bytes(here.wire.reply()[3]) for _ in keys}  # type: ignore[index]
@@ -214,7 +214,7 @@ def test_events_for_all_shards_are_sent_only_on_the_node_that_enabled_them(nodes
 
 
 def test_cluster_view_clients_get_events_for_the_keys_their_node_leads(nodes: list[int]) -> None:
-    """As from the nodes of a Redis Cluster: who listens to all of them hears each event once."""
+    """As in Redis Cluster, a client that subscribes on every node receives each event once."""
     wires = [Wire(port) for port in nodes]
     for wire in wires:
         wire("CONFIG SET notify-keyspace-events E$")

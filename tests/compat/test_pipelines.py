@@ -26,14 +26,14 @@ SCRIPT: Final = b"return redis.call(ARGV[1], KEYS[1], unpack(ARGV, 2))"
 
 
 class Pipelines(History):
-    """The commands of one client. Keys that must be together have one tag, as have all of a transaction."""
+    """Generates one client's commands. Keys that must be colocated, such as those of a transaction, share a tag."""
 
     def __init__(self, seed: int, own: bytes = b"") -> None:
         super().__init__(seed)
         self.tags = [tag + own for tag in TAGS]
         self.tag = self.tags[0]
         self.queues = self.watches = False
-        self.writes = False  # writes with one key, and nothing else
+        self.writes = False  # generate only single-key writes
 
     def key(self, kind: str) -> bytes:
         return self.tag + super().key(kind)
@@ -86,11 +86,11 @@ class Pipelines(History):
         return b"v" * self.rng.choice(SIZES[:4] if self.rng.random() < 0.95 else SIZES)
 
 
-# With other arguments, these would begin or end a transaction, answer by chance, or ask for keys on other shards.
+# Random arguments would make these start or end a transaction, reply randomly, or use keys on other shards.
 _AS_THEY_ARE: Final = frozenset(
     b"MULTI EXEC DISCARD RESET HELLO SPOP ZRANK ZREVRANK XREAD XREADGROUP BLPOP BRPOP BZPOPMIN".split()
 )
-_OF_GROUPS: Final = (b"XGROUP", b"XREADGROUP")  # here they count as writes for WATCH
+_OF_GROUPS: Final = (b"XGROUP", b"XREADGROUP")  # respkv counts them as writes for WATCH
 _OTHERS: Final = (
     lambda p: [b"SET", p.key("t"), p.long()],
     lambda p: [b"SET", p.key("t"), p.value()],
@@ -122,7 +122,7 @@ _OTHERS: Final = (
 
 
 def together(target: SocketTarget, commands: list[Command]) -> list[Any]:
-    """Their replies, while they are still being sent."""
+    """Sends the commands as one pipeline and reads the replies concurrently."""
     data = b"".join(map(encode, commands))
     sender = threading.Thread(target=target.socket.sendall, args=[data])
     sender.start()
@@ -132,7 +132,7 @@ def together(target: SocketTarget, commands: list[Command]) -> list[Any]:
 
 
 def compare(redis: SocketTarget, ours: SocketTarget, client: Pipelines, pipelines: int) -> None:
-    """Sends what `client` makes up, and asks for all that is there then."""
+    """Sends the pipelines that `client` generates to both servers, then compares all data."""
     queued: list[Command] = []
     sent = [client.pipeline() for _ in range(pipelines)]
     sent.append([[b"RESET"]])
@@ -161,7 +161,7 @@ def compare(redis: SocketTarget, ours: SocketTarget, client: Pipelines, pipeline
 
 def same(args: Command, expected: Any, found: Any) -> bool:
     if args[0].upper() == b"EXEC" and isinstance(expected, list):
-        return True  # each by itself
+        return True  # the queued replies are compared one by one
     if args[0].upper() == b"HELLO" and isinstance(expected, list | dict):
         return type(expected) is type(found)
     if found == expected:
@@ -171,7 +171,7 @@ def same(args: Command, expected: Any, found: Any) -> bool:
 
 @pytest.fixture(scope="module")
 def one_shard(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
-    """Two nodes, one of which follows."""
+    """Two nodes: a leader and a follower."""
     with running_cluster(tmp_path_factory.mktemp("one-shard"), nodes=2, shards=1) as cluster:
         yield cluster
 

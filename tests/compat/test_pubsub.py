@@ -53,9 +53,9 @@ def clients(wire: Wire, command: str = "CLIENT LIST") -> list[dict[str, str]]:
     return [dict(field.split("=", 1) for field in line.split(" ")) for line in text.splitlines()]
 
 
-# --- as Redis has it
+# --- compatibility with Redis
 
-# Each line is sent on the connection it begins with, and answered before the next is sent.
+# Each line starts with the connection that sends it, and is answered before the next line is sent.
 SESSIONS = {
     "subscribing": """
         1 SUBSCRIBE a b a
@@ -334,7 +334,7 @@ Transcript = list[tuple[str, bytes]]
 
 
 def transcript(port: int, session: str, protocol: int, expected: Transcript | None = None) -> Transcript:
-    """What each connection got after each line, as bytes; it is waited for, if it is known what should come."""
+    """Returns the bytes that each connection received after each line. With `expected`, waits for that output."""
     with Wire(port) as first, Wire(port) as second, Wire(port) as barrier:
         wires = {"1": first, "2": second}
         for wire in wires.values():
@@ -376,7 +376,7 @@ def test_a_session_matches_redis_byte_for_byte(port: int, original: int, name: s
     assert transcript(port, SESSIONS[name], protocol, expected) == expected
 
 
-# --- order, and the ends of things
+# --- ordering and disconnects
 
 
 def test_enabling_tracking_in_a_transaction_invalidates_everything_read_there(wire: Wire, port: int) -> None:
@@ -390,7 +390,7 @@ def test_enabling_tracking_in_a_transaction_invalidates_everything_read_there(wi
 
 
 def test_pipelined_commands_and_messages_keep_their_order(wire: Wire, port: int) -> None:
-    """A message that a client sends to itself comes behind the confirmation and before the end of the subscription."""
+    """A client's message to itself arrives after the subscribe confirmation and before the unsubscribe one."""
     wire.raw("HELLO 3")
     wire.send("SUBSCRIBE a", "PUBLISH a x", "UNSUBSCRIBE a", "SET k v", "GET k")
     found = wire.raw("PING")
@@ -400,7 +400,7 @@ def test_pipelined_commands_and_messages_keep_their_order(wire: Wire, port: int)
 
 
 def test_a_message_is_sent_after_earlier_replies(port: int) -> None:
-    """A client that caches must hear a value before it hears that it has changed."""
+    """A caching client must receive a value before its invalidation."""
     with Wire(port) as reader, Wire(port) as writer:
         reader.raw("HELLO 3")
         assert reader("CLIENT TRACKING ON") == b"OK"
@@ -451,7 +451,7 @@ def test_subscribers_on_any_node_receive_from_publishers_on_any_node(nodes: list
         assert wire("PUBSUB CHANNELS") == [b"a"]
         assert wire("PUBSUB NUMSUB a b") == [b"a", 3, b"b", 0]
         assert wire("PUBSUB NUMPAT") == 1
-    with Wire(nodes[2] + 1000) as wire:  # a node of a Redis Cluster tells of its own clients
+    with Wire(nodes[2] + 1000) as wire:  # a Redis Cluster node reports only its own clients
         assert wire("PUBSUB NUMSUB a") == [b"a", 1]
     for wire in subscribers:
         wire.socket.close()
@@ -511,7 +511,7 @@ def test_tracking_clients_on_any_node_are_invalidated_by_writes_on_any_other(nod
         with Wire(port) as reader:
             reader.raw("HELLO 3")
             assert reader("CLIENT TRACKING ON") == b"OK"
-            for number in range(12):  # keys of all shards, so led by all nodes
+            for number in range(12):  # keys on all shards, so every node leads some
                 writer = writers[number % 3]
                 key = b"key-%d" % number
                 reader([b"GET", key])
@@ -526,7 +526,7 @@ def test_tracking_clients_on_any_node_are_invalidated_by_writes_on_any_other(nod
 
 
 def test_noloop_skips_own_writes_on_remote_shards(nodes: list[int]) -> None:
-    """NOLOOP, with writes of one and of several keys, of which most are led elsewhere."""
+    """Covers single-key and multi-key writes, most of them to keys that other nodes lead."""
     with Wire(nodes[0]) as reader, Wire(nodes[1]) as writer:
         reader.raw("HELLO 3")
         assert reader("CLIENT TRACKING ON NOLOOP") == b"OK"
@@ -563,7 +563,8 @@ def test_client_list_shows_subscription_tracking_and_monitor_state(port: int, wi
         assert [each["id"] for each in clients(wire, "CLIENT LIST TYPE pubsub")] == [str(number)]
         assert str(number) not in [each["id"] for each in clients(wire, "CLIENT LIST TYPE normal")]
         assert wire("CLIENT KILL TYPE pubsub") == 1
-        all_stale = b"*3\r\n$7\r\nmessage\r\n$20\r\n__redis__:invalidate\r\n$-1\r\n"  # where nobody has cached before
+        # Sent when no client was tracking before.
+        all_stale = b"*3\r\n$7\r\nmessage\r\n$20\r\n__redis__:invalidate\r\n$-1\r\n"
         assert listener.rest().replace(all_stale, b"") == b""
 
 
@@ -610,7 +611,7 @@ def test_a_write_pause_allows_scripts_declared_read_only(port: int, wire: Wire) 
 
 
 def test_a_read_only_script_loaded_during_a_pause_runs_without_waiting(port: int, wire: Wire) -> None:
-    """As one that was loaded by way of another node a moment ago."""
+    """This happens to a script that was just loaded through another node."""
     script = b"#!lua flags=no-writes\nreturn 4"
     wire("SCRIPT FLUSH")
     assert wire("CLIENT PAUSE 100000 WRITE") == b"OK"
@@ -654,7 +655,7 @@ def test_nothing_expires_during_a_pause(port: int, wire: Wire) -> None:
     wire("CLIENT PAUSE 100000 WRITE")
     assert wire("DEBUG SET-ACTIVE-EXPIRE 1") == b"OK"
     eventually(lambda: wire("GET k") is None)
-    time.sleep(0.4)  # several rounds of removal
+    time.sleep(0.4)  # several active expiry cycles
     assert expired() == before
     wire("CLIENT UNPAUSE")
     eventually(lambda: expired() != before)

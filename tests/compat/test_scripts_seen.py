@@ -94,7 +94,7 @@ def test_monitor_and_slow_log_show_the_calls_of_a_script(ports: tuple[int, int])
 
 
 def follow(ports: tuple[int, int], steps: Callable[[Callable[[str], Wire]], list[Any]]) -> None:
-    """`steps` returns what clients have seen, given a function that gives a client by name."""
+    """Compares both servers. `steps` gets a function that returns a client by name, and returns what clients saw."""
     found = []
     for port in ports:
         wires: dict[str, Wire] = {}

@@ -405,12 +405,12 @@ def test_sort_reads_other_keys_only_with_read_access_to_all_keys(ports: Ports, r
 
 
 def is_as_in_7_0(spec: Spec) -> bool:
-    """Whether the command is there, and takes no options that came later."""
+    """Whether the command exists in Redis 7.0 and has no options from later versions."""
     return tuple(map(int, spec.since.split("."))) < (7, 1) and spec.name not in {"zrank", "zrevrank"}
 
 
 def test_commands_are_declared_as_in_redis(ports: Ports) -> None:
-    """Arity, flags, keys, categories and tips; for containers the subcommands that both have."""
+    """Compares arity, flags, keys, categories and tips; for containers, also the subcommands that both have."""
     with Wire(ports[0]) as theirs, Wire(ports[1]) as ours:
         names = [spec.name.encode() for spec in all_specs() if is_as_in_7_0(spec)]
         own, their = (wire([b"COMMAND", b"INFO", *names]) for wire in (ours, theirs))
@@ -433,7 +433,7 @@ def test_commands_are_declared_as_in_redis(ports: Ports) -> None:
 
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_command_info_matches_redis_byte_for_byte(ports: Ports, protocol: int) -> None:
-    """Of a container up to its first subcommand; of other commands all."""
+    """Container commands are compared up to their first subcommand, and other commands in full."""
     with Wire(ports[0]) as theirs, Wire(ports[1]) as ours:
         names = [spec.name for each in all_specs() for spec in (each, *children(each)) if is_as_in_7_0(spec)]
         different = []
@@ -448,7 +448,7 @@ def test_command_info_matches_redis_byte_for_byte(ports: Ports, protocol: int) -
 
 
 def own_entry(reply: bytes) -> bytes:
-    """The first entry, without its subcommands and their number, and what notes say."""
+    """Returns the first entry without its subcommands, their count and the text of notes."""
     entry, subcommand, _ = reply.removeprefix(b"*1\r\n*10\r\n").partition(b"*10\r\n")
     entry = re.sub(rb"(\$5\r\nnotes\r\n)\$\d+\r\n[^\r]*", rb"\1", entry)
     return re.sub(rb"\d+\r\n$", b"", entry) if subcommand else entry

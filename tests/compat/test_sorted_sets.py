@@ -18,7 +18,7 @@ NAMES = sorted(name for name, spec in COMMANDS.items() if spec.group == "sorted-
 
 keys = st.sampled_from([b"{t}a", b"{t}a", b"{t}b", b"{t}b", b"{t}c", b"{t}none", b"{t}set", LIST_KEY])
 members = st.sampled_from([b"a", b"ab", b"b", b"c", b"d", b"", b"10", b"-1"])
-# Their sums are exact in any order.
+# Sums of these scores are exact in any order.
 scores = st.sampled_from([b"0", b"1", b"-1", b"2.5", b"3", b"1e3", b"inf", b"-inf", b"-0", b"0x10", b"nan", b"x"])
 indexes = st.sampled_from([b"0", b"1", b"2", b"-1", b"-2", b"5", b"-100", b"100", b"9223372036854775807", b"x"])
 exclusive = st.sampled_from([b"(0", b"(1", b"(2.5", b"(inf", b"(-inf", b"(", b"(x"])
@@ -41,7 +41,7 @@ union_options = spliced(
     max_size=3,
 )
 zadd_options = st.lists(words(b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"), max_size=3)
-BY_NAME = b"{t}n"  # all of its members have one score: else what ranges by name are is not defined
+BY_NAME = b"{t}n"  # all members have the same score; otherwise lexicographic ranges are undefined
 
 commands = st.one_of(
     call(words(b"ZADD"), keys, st.lists(st.tuples(scores, members).map(list), min_size=1, max_size=4).map(

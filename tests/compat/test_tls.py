@@ -23,7 +23,7 @@ HOST = "127.0.0.1"
 
 
 class Authority:
-    """Signs certificates and writes them to files."""
+    """A test CA that signs certificates and writes them to files."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -32,7 +32,7 @@ class Authority:
         self.ca.cert_pem.write_to_path(self.file)
 
     def issue(self, name: str) -> tuple[Path, Path]:
-        """Certificate and key of `name`."""
+        """Issues a certificate for `name` and returns the certificate and key files."""
         issued = self.ca.issue_cert("localhost", HOST, common_name=name)
         certificate, key = self.directory / f"{name}.pem", self.directory / f"{name}.key"
         certificate.write_bytes(b"".join(blob.bytes() for blob in issued.cert_chain_pems))
@@ -47,13 +47,13 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 @pytest.fixture(scope="module")
 def stranger(tmp_path_factory: pytest.TempPathFactory) -> Authority:
-    """Another authority, that nobody trusts."""
+    """A second CA that no node trusts."""
     return Authority(tmp_path_factory.mktemp("stranger"))
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory, authority: Authority) -> Iterator[TestCluster]:
-    """Three nodes that speak TLS with each other and, on ports of their own, with clients."""
+    """Three nodes that use TLS between peers and on separate client ports."""
     certificate, key = authority.issue("node")
     files = {"TLS_CERT_FILE": str(certificate), "TLS_KEY_FILE": str(key), "TLS_CA_CERT_FILE": str(authority.file)}
     directory = tmp_path_factory.mktemp("tls")
@@ -138,7 +138,7 @@ def test_redis_cli_connects_over_tls(node: NodeProcess, authority: Authority) ->
         [*command, "-p", str(node.port + 500), "SET", "cli", "works"], capture_output=True, text=True, timeout=20
     )
     assert shown.stdout == "OK\n", shown
-    for i in range(20):  # of whatever shard: it follows MOVED to TLS ports
+    for i in range(20):  # keys on any shard: the client follows MOVED to TLS ports
         shown = subprocess.run(
             [*command, "-p", str(node.cluster_port + 500), "-c", "SET", f"cli{i}", "works"],
             capture_output=True, text=True, timeout=20,
@@ -165,7 +165,7 @@ def test_cluster_view_clients_get_the_ports_of_their_own_transport(
 def test_certificates_are_reloaded_without_disconnecting_clients(
     node: NodeProcess, authority: Authority, stranger: Authority
 ) -> None:
-    """By CONFIG SET, or by SIGHUP when the files have another content."""
+    """A reload is triggered by CONFIG SET, or by SIGHUP after the files changed."""
     client = secure(node, authority, authority.issue("client"))
     stays = client.connection_pool.get_connection()
     files = {name: node.call("CONFIG", "GET", name)[1] for name in ("tls-cert-file", "tls-key-file")}
@@ -196,7 +196,7 @@ def test_certificates_are_reloaded_without_disconnecting_clients(
 
 
 def test_peer_connections_use_tls(cluster: TestCluster, authority: Authority, stranger: Authority) -> None:
-    """A node that another authority has signed is no member; the others go on, and it is one again with its own."""
+    """A node with a certificate from another CA is rejected while the others serve, and rejoins with a valid one."""
     node, others = cluster.nodes[2], cluster.nodes[:2]
     peer = others[0].peer_port
     with socket.create_connection((HOST, peer), 10) as plain:
@@ -207,7 +207,7 @@ def test_peer_connections_use_tls(cluster: TestCluster, authority: Authority, st
     with socket.create_connection((HOST, peer), 10) as plain:
         plain.settimeout(1)
         with pytest.raises(TimeoutError):
-            plain.recv(1)  # nothing is said in plain text
+            plain.recv(1)  # the node sends no plaintext
     good = dict(node.options)
     node.stop()
     certificate, key = stranger.issue("node")

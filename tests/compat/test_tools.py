@@ -21,7 +21,7 @@ pytestmark = pytest.mark.skipif(
 
 
 def run(*command: str, stdin: str | bytes = b"", timeout_s: float = 30) -> str:
-    """Runs a program that must end with status 0 in time, and returns what it printed."""
+    """Runs a program that must exit with status 0 in time, and returns its output."""
     text = stdin.encode() if isinstance(stdin, str) else stdin
     done = subprocess.run(command, input=text, capture_output=True, timeout=timeout_s, check=False)
     output = done.stdout.decode(errors="replace")
@@ -81,7 +81,7 @@ def test_redis_cli_follows_redirections_through_the_cluster_view(cluster: TestCl
 
 
 def prompt(port: int, *options: str) -> pexpect.spawn[str]:
-    """redis-cli as a person sees it: on a terminal, with its prompt."""
+    """Starts an interactive redis-cli on a pseudo-terminal."""
     environment = os.environ | {"TERM": "dumb", "REDISCLI_HISTFILE": "/dev/null", "REDISCLI_RCFILE": "/dev/null"}
     arguments = ["-p", str(port), *options]
     child = pexpect.spawn("redis-cli", arguments, env=environment, encoding="utf-8", echo=False, timeout=15)
@@ -128,10 +128,10 @@ def test_redis_cli_works_interactively_with_resp3_and_in_cluster_mode(cluster: T
 
 
 def printed_until_interrupted(*arguments: str, enough: str, timeout_s: float = 30) -> str:
-    """What a redis-cli that never ends by itself prints at a terminal until it has printed `enough` (a pattern)."""
+    """Runs a non-terminating redis-cli on a terminal and returns its output up to the pattern `enough`."""
     child = pexpect.spawn(
         "redis-cli", list(arguments), encoding="utf-8", timeout=timeout_s,
-        preexec_fn=partial(signal.signal, signal.SIGINT, signal.SIG_DFL),  # even if it is ignored here
+        preexec_fn=partial(signal.signal, signal.SIGINT, signal.SIG_DFL),  # even if this process ignores SIGINT
     )  # fmt: skip
     child.expect(enough)
     output = str(child.before) + str(child.after)

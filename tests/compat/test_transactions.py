@@ -78,7 +78,7 @@ def test_transaction_retries_until_there_is_no_conflict(client: redis.Redis, clu
 
 
 def test_watch_detects_a_key_that_was_created_and_deleted_again(node: NodeProcess, cluster: TestCluster) -> None:
-    """A lock that was taken and given back in between, by a client of another node."""
+    """A client of another node acquires and releases a lock between WATCH and EXEC."""
     with node.client() as client, cluster["n3"].client() as other, client.pipeline() as pipeline:
         pipeline.watch("{t}lock")
         data = pipeline.get("{t}data")
@@ -127,7 +127,7 @@ def test_a_transaction_handles_large_values(client: redis.Redis) -> None:
 
 
 def test_a_pipeline_can_hold_many_transactions(node: NodeProcess) -> None:
-    """Bare MULTI and EXEC, many of them sent at once."""
+    """Sends many raw MULTI/EXEC blocks at once."""
     with node.client() as client:
         pipeline = client.pipeline(transaction=False)
         for number in range(300):

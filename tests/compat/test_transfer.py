@@ -50,7 +50,7 @@ def test_payloads_match_redis_byte_for_byte(cluster: TestCluster, theirs: redis.
 
 
 def content(payload: bytes) -> Value:
-    """What a payload holds; of sets in order."""
+    """Decodes a payload, with set members sorted."""
     value = load(payload, 1 << 30)
     return Value(SET, sorted(value.content)) if value.type == SET else value
 

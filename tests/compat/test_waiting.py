@@ -66,7 +66,7 @@ SCRIPTS = {
 
 
 class Clients:
-    """Some of one server, by letter, and the replies that each got."""
+    """Clients of one server, named by letter, and the replies that each received."""
 
     def __init__(self, port: int) -> None:
         self.port = port
@@ -77,13 +77,13 @@ class Clients:
         self.control.run([[b"FLUSHALL"]])
 
     def ask(self, letter: str, args: list[bytes]) -> None:
-        """Until it is answered or waits, and so for all who were waiting."""
+        """Sends a command, and waits until this client and all blocked ones are either answered or blocked."""
         client = self.of.get(letter) or self.of.setdefault(letter, SocketTarget(self.port))
         client.socket.sendall(encode(args))
         self.asked += 1
         ends_at = time.monotonic() + WAIT_S
         stable = 0
-        while stable < 2:  # a client counts as waiting while its node asks for it
+        while stable < 2:  # a client counts as blocked while its node forwards the request
             stable = stable + 1 if self._outstanding() == self._waiting() else 0
             assert time.monotonic() < ends_at, args
             time.sleep(STABLE_S)
@@ -105,7 +105,7 @@ class Clients:
 
 
 def play(port: int, script: list[str]) -> list[tuple[str, Any]]:
-    """What each client had after each step."""
+    """Runs `script` and returns what each client had received after each step."""
     clients = Clients(port)
     try:
         found = []

@@ -50,7 +50,7 @@ def test_memtier_reads_back_what_it_wrote_to_a_cluster(
 
 @contextmanager
 def exporter(port: int, *options: str) -> Iterator[str]:
-    """The address where it tells of the server at `port`."""
+    """Runs the exporter for the server at `port` and yields the address of its metrics."""
     here = f"127.0.0.1:{free_ports(1)}"
     command = ["prometheus-redis-exporter", "-redis.addr", f"redis://127.0.0.1:{port}"]
     process = subprocess.Popen([*command, "-web.listen-address", here, *options], stderr=subprocess.DEVNULL)
@@ -108,7 +108,7 @@ def test_the_prometheus_exporter_finds_every_metric_it_finds_in_redis(single: No
             return scraped(address)
 
     def names(metrics: dict[str, float]) -> set[str]:
-        """Without the metrics about the exporter; of settings, not which."""
+        """Returns the metric names, without the exporter's own metrics or the names of individual settings."""
         return {name.partition("{")[0] for name in metrics if name.startswith("redis_")}
 
     theirs, own = found(redis_port), found(single.port)

@@ -24,29 +24,29 @@ from tests.crash.trial import Trial
 from tests.support.cluster import running_cluster
 
 SIZES = ((3, 3), (5, 5), (3, 3), (5, 3))  # nodes, replicas
-TRIAL_S = 45.0  # then everything is checked, and the next trial begins with a new cluster
+TRIAL_S = 45.0  # then the trial is verified, and the next one starts with a new cluster
 FAILOVER_GOAL_MS = 1500
 ROLLING_GOAL_MS = 500
 INSIDE = "CRASH_ISOLATED"
 
 Net = Literal["mesh", "namespaces"]
-app = App(name="python -m tests.crash", help="Faults on real nodes.")
+app = App(name="python -m tests.crash", help="Fault injection tests on real nodes.")
 
 
 @app.default
 def run(*, seed: int = 0, seconds: float = 60.0, nodes: int = 0, network: Net = "mesh", only: str = "") -> int:
-    """Break things for some time.
+    """Inject random faults for a given time.
 
     Parameters
     ----------
     seed
-        Decides which faults come, whom they hit and how long they last; 0 takes one at random.
+        Determines the faults, their targets and their duration; 0 picks a random seed.
     seconds
-        How long to go on beginning new faults.
+        How long to keep starting new faults.
     nodes
-        Size of the cluster; 0 takes 3 and 5 in turn, the latter with 5 and with 3 replicas of each shard.
+        Size of the cluster; 0 alternates between 3 and 5, the latter with 5 and with 3 replicas of each shard.
     network
-        mesh: proxies between the nodes, which need no rights. namespaces: the kernel's own network.
+        mesh: proxies between the nodes, which need no privileges. namespaces: the kernel's own network.
     only
         Names of faults, separated by commas.
     """
@@ -55,7 +55,7 @@ def run(*, seed: int = 0, seconds: float = 60.0, nodes: int = 0, network: Net = 
 
 @app.command
 def cycles(*, count: int = 100, seed: int = 0, nodes: int = 0, network: Net = "mesh", only: str = "") -> int:
-    """Go through `count` faults, all kinds in turn: about 5 seconds each."""
+    """Run `count` faults, cycling through all kinds. Each takes about 5 seconds."""
     return _trials(seed, nodes, network, only, until=float("inf"), count=count)
 
 
@@ -69,12 +69,12 @@ def faults() -> int:
 
 @app.command
 def failover(*, kills: int = 50, samples_file: Path | None = None) -> int:
-    """How long clients of other nodes wait when a leader is killed: about 6 seconds for each kill.
+    """Measure how long clients of other nodes stall when a leader is killed: about 6 seconds per kill.
 
     Parameters
     ----------
     samples_file
-        Adds the samples (ms, one a line) to this file and reports on all that are in it.
+        Append the samples (in ms, one per line) to this file and report on all samples in it.
     """
     with _scratch() as directory:
         samples, errors = measure.failover(directory / "cluster", kills)
@@ -88,7 +88,7 @@ def failover(*, kills: int = 50, samples_file: Path | None = None) -> int:
 
 @app.command
 def rolling(*, rounds: int = 2) -> int:
-    """How long clients wait, and what fails, while all nodes are restarted one after the other."""
+    """Measure client stalls and errors during a rolling restart."""
     with _scratch() as directory:
         pauses, errors, cut = measure.rolling(directory / "cluster", rounds)
     print(f"longest pauses: {measure.figures(pauses)}, goal {ROLLING_GOAL_MS} ms at most")
@@ -98,7 +98,7 @@ def rolling(*, rounds: int = 2) -> int:
 
 @app.command(name="queues")
 def run_queues(*, seconds: float = 120.0, seed: int = 0, shards: int = 1) -> int:
-    """Queues with workers that acknowledge their jobs, while one node after the other is killed."""
+    """Run job queues with acknowledgements while nodes are killed one after another."""
     with _scratch() as directory, running_cluster(directory / "cluster", shards=shards) as cluster:
         print(queues.run(cluster, seconds, seed or random.randrange(1, 1 << 30)))
     return 0
@@ -106,7 +106,7 @@ def run_queues(*, seconds: float = 120.0, seed: int = 0, shards: int = 1) -> int
 
 @app.command
 def catchup(*, gib: float = 1.0) -> int:
-    """A node comes back after it has missed `gib` GiB of writes."""
+    """Measure the catch-up of a node that missed `gib` GiB of writes."""
     with _scratch() as directory:
         for line in measure.catch_up(directory / "cluster", gib):
             print(line, flush=True)
@@ -129,7 +129,7 @@ def _trials(seed: int, nodes: int, network: Net, only: str, *, until: float, cou
 
 
 def _trial(seed: int, nodes: int, replicas: int, network: Net, kinds: list[str], until: float, count: int) -> int:
-    """One cluster; returns how many faults it went through."""
+    """Runs one trial on a new cluster and returns the number of faults injected."""
     until = min(until, time.monotonic() + TRIAL_S)
     deck: list[str] = []
     with (
@@ -145,7 +145,7 @@ def _trial(seed: int, nodes: int, replicas: int, network: Net, kinds: list[str],
 
 
 def _enter() -> int:
-    """The same command again, in namespaces of its own."""
+    """Runs the current command again in private namespaces."""
     reason = why_not()
     if reason is not None:
         print(f"--network namespaces: {reason}; without it the links go over proxies", file=sys.stderr)

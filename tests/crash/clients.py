@@ -28,17 +28,17 @@ GENERATION_S = 2.0
 REPLY_S = 20.0
 RETRY_S = 0.05
 BIG_BYTES = 100_000
-FAR_S = 10_000_000  # an expiry that never comes in a test, whatever the clocks are made to say
+FAR_S = 10_000_000  # an expiry that no test reaches, even with clock jumps
 SIMPLE = frozenset((b"SET", b"SETEX", b"PSETEX", b"MSET", b"FLUSHALL", b"FLUSHDB"))
 STAYING = 300
-ORDER_S = 1e-7  # between commands of one pipeline, so that the times tell their order
+ORDER_S = 1e-7  # time step between the commands of a pipeline, so that timestamps reflect their order
 FLOAT_STEP = 0.25
 
 Command = tuple[bytes, ...]
 
 
 class Connection(threading.Thread):
-    """What both kinds share: a connection that is made anew when it breaks, and commands until `stop`."""
+    """Base class of `Client` and `Watcher`: sends commands until `stop`, and reconnects after failures."""
 
     def __init__(self, node: NodeProcess, name: str, *, cluster_view: bool = False) -> None:
         super().__init__(name=name, daemon=True)
@@ -78,15 +78,15 @@ class Connection(threading.Thread):
         self._stopping.set()
 
     def restart_clock(self) -> None:
-        """`pause_s`, the longest time without a reply, counts from now."""
+        """Resets `pause_s`, the longest time without a reply."""
         self.pause_s, self._heard_at = 0.0, time.monotonic()
 
     def turn(self) -> None:
-        """One exchange."""
+        """Performs one request-reply exchange."""
         raise NotImplementedError
 
     def exchange(self, commands: Sequence[Command]) -> Iterable[tuple[int, Any]]:
-        """Sends all, then yields (position, reply) as they come; ends early when the connection breaks."""
+        """Sends all commands, then yields (position, reply) pairs. Ends early if the connection breaks."""
         assert self._socket is not None
         position = 0
         try:
@@ -111,7 +111,7 @@ class Connection(threading.Thread):
             self.reconnects += 1
 
     def note_error(self, reply: Exception) -> str:
-        """Remembers an error that a client would have to deal with; returns its first word."""
+        """Records an error that an application would have to handle, and returns its error code."""
         text = str(reply)
         code = text.split(" ", 1)[0]
         if code == "MOVED":
@@ -122,7 +122,7 @@ class Connection(threading.Thread):
         return code
 
     def _follow(self) -> None:
-        """As a client of a Redis Cluster does: goes on at the node that was named."""
+        """Reconnects to the node named in a redirection, like a Redis Cluster client."""
         if self._moved_to is not None:
             self._address, self._moved_to = self._moved_to, None
             self._disconnect()
@@ -144,7 +144,7 @@ class Connection(threading.Thread):
 
 
 class Client(Connection):
-    """Commands about keys, recorded in `history`."""
+    """Sends key commands and records them in `history`."""
 
     def __init__(
         self,
@@ -168,7 +168,7 @@ class Client(Connection):
 
     def turn(self) -> None:
         count = self.random.randint(1, self._pipeline)
-        if self.cluster_view:  # all on one node, as its clients send them, and again where it was told to go
+        if self.cluster_view:  # like a cluster client: one node per pipeline, resent after a redirection
             self._keys = self._keys if self._was_moved else self._groups.keys(self.random)
             self._was_moved = False
         commands = [self._command(self._keys or self._groups.keys(self.random)) for _ in range(count)]
@@ -247,7 +247,7 @@ NAMES: list[bytes] = (
 
 
 class Groups:
-    """The groups of keys in use at the moment: four keys each, the last of them for numbers."""
+    """The key groups currently in use. Each has four keys, the last of which holds numbers."""
 
     def __init__(self, seed: int, width: int) -> None:
         self._seed = seed
@@ -261,7 +261,7 @@ class Groups:
 
 
 def staying_keys() -> dict[str, str]:
-    """Keys that nobody changes during a trial."""
+    """Returns the keys and values that never change during a trial."""
     return {f"stay:{number}": f"here {number}" for number in range(STAYING)}
 
 
@@ -276,7 +276,7 @@ SERVER_COMMANDS: list[Command] = [
 
 
 class Watcher(Connection):
-    """Commands about all keys and about the server."""
+    """Checks keyspace-wide commands and server commands."""
 
     def __init__(self, node: NodeProcess, name: str) -> None:
         super().__init__(node, name)
@@ -304,7 +304,7 @@ class Watcher(Connection):
             found.update(reply[1])
             if cursor == b"0":
                 break
-        assert len(found) == STAYING, f"a whole SCAN found {len(found)} of {STAYING} keys that stay"
+        assert len(found) == STAYING, f"a full SCAN found {len(found)} of {STAYING} permanent keys"
 
     def _keys(self) -> None:
         reply = self._ask(b"KEYS", b"stay:*")

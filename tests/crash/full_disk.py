@@ -44,7 +44,7 @@ VALUE = b"v" * 16_384
 
 
 class Disk:
-    """A file system in memory for one node's data."""
+    """An in-memory file system for one node's data."""
 
     def __init__(self, path: Path, size_mb: int) -> None:
         self.path = path
@@ -55,7 +55,7 @@ class Disk:
         self._mount("mount", "-o", f"remount,size={size_mb}m", str(self.path))
 
     def fill(self, leave: int = 0) -> None:
-        """Somebody else takes all that is left, but for `leave` bytes."""
+        """Fills the file system with an unrelated file, leaving `leave` bytes free."""
         with (self.path / "ballast").open("wb", buffering=0) as file:
             try:
                 while shutil.disk_usage(self.path).free > leave:
@@ -73,7 +73,7 @@ class Disk:
 
 
 def fill_up(node: NodeProcess, value: bytes = VALUE) -> int:
-    """Writes until it is refused; returns how many writes were acknowledged."""
+    """Writes until a write is rejected, and returns how many were acknowledged."""
     count, refusal = 0, ""
     with node.client() as client:
         while not refusal:
@@ -92,7 +92,7 @@ def check_reads(cluster: TestCluster, count: int) -> None:
         with node.client() as client:
             for number in range(count):
                 assert client.get(f"k{number}") == VALUE, number
-            assert client.get(f"k{count}") is None, "a write that was refused as not applied is there"
+            assert client.get(f"k{count}") is None, "a write that was rejected as not applied is present"
 
 
 def has_room(node: NodeProcess) -> bool:
@@ -113,7 +113,7 @@ def refuses(client: redis.Redis, command: str) -> bool:
 
 
 def clients_make_room(cluster: TestCluster, disks: list[Disk]) -> None:
-    """By way of another node than the one that filled the disks, alone and in transactions."""
+    """Frees space with plain and transactional deletes, through a node other than the one that filled the disks."""
     count = fill_up(cluster.nodes[0])
     for disk in disks:
         disk.fill(leave=RESERVE_MB + 3 << 20)
@@ -142,7 +142,9 @@ def clients_make_room(cluster: TestCluster, disks: list[Disk]) -> None:
 
 
 def a_large_collection_makes_room(cluster: TestCluster) -> None:
-    """Nodes write what it takes to remove its parts, though clients may add nothing."""
+    """Deleting a large collection needs writes to remove its parts, which must succeed while clients cannot add
+    data.
+    """
     count = 0
     with cluster.nodes[0].client() as client, cluster.nodes[1].client() as other:
         with suppress(redis.ResponseError):
@@ -182,12 +184,12 @@ def one_node_loses_its_room(cluster: TestCluster, disk: Disk) -> None:
         for number in range(2000):
             try:
                 assert client.set(f"more{number % 100}", VALUE)
-            except redis.ResponseError as error:  # it leads a shard, and sees how full its disk is before it stops
+            except redis.ResponseError as error:  # as a shard leader, it may detect the full disk before it stops
                 refusals.add((str(error).split(" ")[0], str(error).endswith("not applied")))
             if not victim.running:
                 break
         assert refusals <= {("MISCONF", True)}
-        assert not victim.running, "it goes on without room on its disk"
+        assert not victim.running, "the node keeps running with a full disk"
         assert client.set("without", "it")
     assert "No space left on device" in victim.log()
     disk.empty()

@@ -28,7 +28,7 @@ COMPILE_S = 60
 
 @cache
 def library() -> Path | None:
-    """inject.c compiled, or None where that is not possible; CRASH_INJECT=python asks for none."""
+    """Compiles inject.c. Returns None if that is not possible, or if CRASH_INJECT=python is set."""
     compiler = next((path for name in ("cc", "gcc", "clang") if (path := shutil.which(name))), None)
     if compiler is None or os.environ.get("CRASH_INJECT") == "python" or sys.platform != "linux":
         return None
@@ -39,7 +39,7 @@ def library() -> Path | None:
 
 
 class Injector:
-    """The faults of one node. Made before the node starts; lasts over its restarts, as does what is set."""
+    """Controls the faults of one node. Create it before the node starts; its settings persist across restarts."""
 
     def __init__(self, node: NodeProcess) -> None:
         path = node.directory / "faults"
@@ -61,19 +61,19 @@ class Injector:
 
     @property
     def hits(self) -> int:
-        """Calls that were made to fail so far."""
+        """The number of calls that were made to fail so far."""
         return int(self._faults.hits)
 
     def fail_syncs(self, match: str = "", number: int = errno.EIO, skip: int = 0) -> None:
-        """fdatasync and fsync of files whose path contains `match` fail, after `skip` of them."""
+        """Makes fdatasync and fsync fail on paths that contain `match`, after `skip` successful calls."""
         self._arm("sync_errno", match, number, skip)
 
     def fail_reads(self, match: str = "", number: int = errno.EIO, skip: int = 0) -> None:
-        """Reading records of data files and frames of the journal fails, as where a sector cannot be read."""
+        """Makes reads of data file records and journal frames fail, like an unreadable sector."""
         self._arm("read_errno", match, number, skip)
 
     def fail_writes(self, match: str = "", number: int = errno.EIO, skip: int = 0) -> None:
-        """Writing and allocating fail; with ENOSPC as on a full disk."""
+        """Makes writes and allocations fail. ENOSPC simulates a full disk."""
         self._arm("write_errno", match, number, skip)
 
     def fail_renames(self, match: str = "", number: int = errno.EIO, skip: int = 0) -> None:
@@ -83,11 +83,11 @@ class Injector:
         self._faults.sync_delay_ms = delay_ms
 
     def shift_clock(self, shift_ms: int) -> None:
-        """The node's time of day is `shift_ms` away from the machine's."""
+        """Offsets the node's wall clock from the machine's by `shift_ms`."""
         self._faults.clock_ms = shift_ms
 
     def stand_still(self, stood_ms: int) -> None:
-        """All clocks of the node have stood for `stood_ms` more: to be called while it is frozen."""
+        """Holds all of the node's clocks back by another `stood_ms`. Call it while the node is frozen."""
         self._faults.stood_ms += stood_ms
 
     def heal_disk(self) -> None:

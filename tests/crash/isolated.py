@@ -22,7 +22,7 @@ _PROBE = (
 
 
 def isolated(command: Sequence[str], *, user: bool | None = None) -> list[str]:
-    """`command`, to be run in namespaces of its own."""
+    """Wraps `command` so that it runs in private namespaces."""
     user = _by_user() if user is None else user
     unshare = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child"]
     if user:
@@ -32,7 +32,7 @@ def isolated(command: Sequence[str], *, user: bool | None = None) -> list[str]:
 
 @cache
 def why_not() -> str | None:
-    """Why `isolated` cannot be had here; None if it can."""
+    """Returns why `isolated` is unavailable on this machine, or None if it is available."""
     for tool in ("unshare", "ip", "mount"):
         if shutil.which(tool) is None:
             return f"there is no `{tool}` here"
@@ -42,7 +42,7 @@ def why_not() -> str | None:
 
 @cache
 def _by_user() -> bool:
-    """Whether it takes a user namespace."""
+    """Whether a user namespace is required."""
     return os.getuid() != 0 or _complaint(user=False) is not None
 
 

@@ -19,7 +19,8 @@ import hiredis
 from tests.crash.clients import Connection
 from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 
-DEFAULTS = {"JOURNAL_SEGMENT_BYTES": "64mb", "SEGMENT_BYTES": "128mb"}  # those of respkv, not those of short tests
+# Respkv's defaults, not the small sizes of short tests.
+DEFAULTS = {"JOURNAL_SEGMENT_BYTES": "64mb", "SEGMENT_BYTES": "128mb"}
 AFTER_KILL_S = 2.5
 VALUE_BYTES = 64 << 10
 PIPELINE = 32
@@ -27,7 +28,7 @@ SPAN_S = 8.0
 
 
 class Probe(Connection):
-    """One client of one shard."""
+    """A client that writes to one shard and times the replies."""
 
     def __init__(self, node: NodeProcess, name: str, key: str, others: Sequence[NodeProcess] = ()) -> None:
         super().__init__(node, name)
@@ -54,7 +55,7 @@ class Probe(Connection):
         return [(end - start) * 1000 for start, end in self.answers if since <= start < until]
 
     def longest_gap_ms(self, since: float, until: float) -> float:
-        """The longest time without an answer that touches the interval."""
+        """Returns the longest gap between replies that overlaps the interval."""
         ends = [end for _, end in self.answers]
         gaps = [(b - a) * 1000 for a, b in itertools.pairwise(ends) if b >= since and a <= until]
         return max(gaps, default=math.inf)
@@ -86,7 +87,7 @@ def figures(samples: Sequence[float]) -> str:
 
 
 def failover(directory: Path, kills: int) -> tuple[list[float], list[str]]:
-    """Kills a leader `kills` times. Interruptions in ms, one per kill, shard it led and other node; and errors."""
+    """Kills a leader `kills` times. Returns stalls in ms (per kill, affected shard and surviving node) and errors."""
     samples: list[float] = []
     errors: list[str] = []
     with running_cluster(directory, **DEFAULTS) as cluster:
@@ -111,10 +112,10 @@ def failover(directory: Path, kills: int) -> tuple[list[float], list[str]]:
 
 
 def rolling(directory: Path, rounds: int) -> tuple[list[float], list[str], int]:
-    """Restarts every node `rounds` times. The longest pause of each client in each restart, in ms; errors; and how many
-    connections ended with a command under way.
+    """Restarts every node `rounds` times.
 
-    Leaders do not follow the clients, so that every node has one again before it is restarted.
+    Returns each client's longest stall per restart in ms, the errors, and the number of connections that closed with a
+    command in flight. Leaders do not follow clients, so every node leads a shard again before it is restarted.
     """
     pauses: list[float] = []
     with running_cluster(directory, **DEFAULTS, CLUSTER_FOLLOW_CLIENTS="no") as cluster:
@@ -140,9 +141,9 @@ def rolling(directory: Path, rounds: int) -> tuple[list[float], list[str], int]:
 
 
 def catch_up(directory: Path, gib: float) -> Iterator[str]:
-    """A node misses `gib` of writes and comes back. Yields lines of figures.
+    """Measures the catch-up of a node that missed `gib` GiB of writes, and yields the report lines.
 
-    `healthy` is what compares with `during`: as many nodes share the machine. `before`, with one fewer, is faster.
+    Compare `during` with `healthy`, which has as many nodes on the machine. `before` has one fewer and is faster.
     """
     with running_cluster(directory, **DEFAULTS) as cluster:
         cluster.wait_home()
@@ -193,7 +194,7 @@ def write(cluster: TestCluster, count_bytes: int) -> None:
 
 
 def _has_caught_up(cluster: TestCluster, node: NodeProcess) -> bool:
-    """Within what is written in a moment."""
+    """Whether the node lags by no more than the most recent writes."""
     leaders = {shard: cluster[name] for shard, name in cluster.leaders().items()}
     seen = node.shards()
     return len(leaders) == cluster.shard_count and all(

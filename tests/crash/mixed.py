@@ -142,7 +142,7 @@ class Workload:
             self.counts.update(code.decode() for code in _ERROR_CODE.findall(output))
 
     def _fill_disk(self, generator: Generator) -> None:
-        """Makes the disk of one leader count as full; each factor refuses another class of writes."""
+        """Makes the disk of one leader count as full; each factor rejects a different class of writes."""
         rng = generator.rng
         node = self._cluster.leader(rng.randrange(self._cluster.shard_count))
         headroom = int(shutil.disk_usage(node.directory).free * rng.choice((1.5, 3, 6, 6)))
@@ -166,7 +166,7 @@ class Workload:
         self._stop.wait(0.05)
 
     def _suspend_shard(self, generator: Generator) -> None:
-        """Keeps a run suspended until `_kill_scripts` ends it."""
+        """Keeps a shard's execution suspended until `_kill_scripts` ends it."""
         self._stop.wait(generator.rng.uniform(0.3, 1.5))
         _administer(generator.rng.choice(self._cluster.nodes), generator.endless_script())
 
@@ -185,7 +185,7 @@ def restore_settings(node: NodeProcess) -> None:
 
 
 def check_nodes(cluster: TestCluster) -> None:
-    """Every node runs and has logged no fault."""
+    """Asserts that every node is running and has logged no fault."""
     for node in cluster.nodes:
         log = node.log()
         found = _FAULT_IN_LOG.search(log)
@@ -226,7 +226,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Runs the mixed workload; stops at the first seed that fails.")
     parser.add_argument("--seed", type=int, default=0, help="the first seed")
     parser.add_argument("--seeds", type=int, default=1, help="how many consecutive seeds to run")
-    parser.add_argument("--seconds", type=float, default=60, help="the duration of each")
+    parser.add_argument("--seconds", type=float, default=60, help="the duration of each run")
     options = parser.parse_args()
     for seed in range(options.seed, options.seed + options.seeds):
         directory = Path(tempfile.mkdtemp(prefix=f"respkv-mixed-{seed}-"))

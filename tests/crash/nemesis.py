@@ -26,7 +26,7 @@ DAY_MS = 86_400_000
 
 @dataclass(frozen=True)
 class Fault:
-    """`needs_network`: it can only be had where the links between the nodes are ours."""
+    """One kind of fault. With `needs_network`, it requires a network whose links the test controls."""
 
     name: str
     run: Callable[[Trial], AbstractContextManager[Nodes]]
@@ -60,7 +60,7 @@ def _leader(trial: Trial) -> NodeProcess:
 
 
 def _minority(trial: Trial) -> Nodes:
-    """As many nodes as a shard can do without."""
+    """Picks as many nodes as a shard can lose while keeping its majority."""
     return trial.random.sample(trial.cluster.nodes, (trial.replicas - 1) // 2)
 
 
@@ -106,7 +106,7 @@ def kill_all(trial: Trial) -> Iterator[Nodes]:
 
 @fault("kill the leader again and again", (0.5, 1.0))
 def kill_leaders(trial: Trial) -> Iterator[Nodes]:
-    """Each new leader dies as soon as it is one; the one before comes back at the same moment."""
+    """Kills each new leader as soon as it is elected, and restarts the previous one at the same moment."""
     for _ in range(3):
         victim = _leader(trial)
         victim.kill()
@@ -148,7 +148,7 @@ def _paused(trial: Trial, victims: Nodes) -> Iterator[Nodes]:
 
 @fault("restart all nodes one by one", (0.0, 0.5))
 def rolling_restart(trial: Trial) -> Iterator[Nodes]:
-    """By SIGTERM, each when the one before serves again; their clients connect again and see no error either."""
+    """Restarts nodes with SIGTERM, each after the previous one serves again. Their clients reconnect without errors."""
     for node in trial.cluster.nodes:
         assert node.stop() == 0, node.log()[-3000:]
         node.start()
@@ -184,7 +184,7 @@ def cut_all(trial: Trial) -> Iterator[Nodes]:
 
 
 def _separated(trial: Trial, *groups: Nodes) -> Nodes:
-    """Returns the nodes of the largest group."""
+    """Partitions the network into `groups` and returns the nodes of the largest one."""
     assert trial.network is not None
     separate(trial.network, groups)
     return max(groups, key=len)
@@ -218,7 +218,7 @@ def mute_leader(trial: Trial) -> Iterator[Nodes]:
 
 @fault("two nodes do not see each other", (1.0, 8.0), needs_network=True)
 def no_link(trial: Trial) -> Iterator[Nodes]:
-    """All others see both, so each may have a majority."""
+    """Cuts the link between two nodes. All others reach both, so either may win a majority."""
     assert trial.network is not None
     one, other = trial.random.sample(trial.cluster.nodes, 2)
     trial.network.cut(one, other)
@@ -268,7 +268,7 @@ def failed_write(trial: Trial) -> Iterator[Nodes]:
 
 @fault("no room on a disk", (0.5, 2.0))
 def no_room(trial: Trial) -> Iterator[Nodes]:
-    """Unannounced: the disk had room a moment ago, and every write fails from now on."""
+    """Makes every write fail without warning, on a disk that had free space a moment ago."""
     victim = _leader(trial)
     trial.injectors[victim.name].fail_writes("", errno.ENOSPC)
     _wait_stopped(trial, victim)
@@ -277,7 +277,7 @@ def no_room(trial: Trial) -> Iterator[Nodes]:
 
 @fault("a disk that cannot be read", (0.5, 2.0))
 def failed_read(trial: Trial) -> Iterator[Nodes]:
-    """Damage of one replica, which the others refill. What work in the background has met may be told later."""
+    """Makes reads fail on one replica, which the others repair. Background work may report the corruption later."""
     victim = _any(trial)
     shard = trial.random.choice(sorted(victim.shards()))
     trial.unreadable.add(victim)
@@ -292,11 +292,11 @@ def _is_whole(log: str) -> bool:
 
 
 def _wait_stopped(trial: Trial, victim: NodeProcess) -> None:
-    """A node whose disk failed must not go on."""
+    """Waits for a node with a failed disk to stop, as it must."""
     wait_until(lambda: not victim.running, f"{victim.name} stops because its disk failed")
     assert victim.process is not None
     assert victim.process.returncode == 1, victim.log()[-2000:]
-    assert trial.injectors[victim.name].hits, "nothing was made to fail"
+    assert trial.injectors[victim.name].hits, "no fault was injected"
 
 
 @fault("a slow disk", (1.0, 4.0))
@@ -308,7 +308,7 @@ def slow_disk(trial: Trial) -> Iterator[Nodes]:
 
 @fault("little room on a disk", (1.0, 2.0))
 def little_room(trial: Trial) -> Iterator[Nodes]:
-    """More headroom is asked for than there is: the leaders on that node refuse writes, as not applied."""
+    """Requires more headroom than the disk has, so the node's leaders reject writes as not applied."""
     victim = _leader(trial)
     before = victim.call("CONFIG", "GET", "disk-headroom-bytes")[1]
     victim.call("CONFIG", "SET", "disk-headroom-bytes", str(1 << 49))
@@ -316,7 +316,7 @@ def little_room(trial: Trial) -> Iterator[Nodes]:
         yield []
     finally:
         victim.call("CONFIG", "SET", "disk-headroom-bytes", before)
-        time.sleep(1.0)  # until the disk is looked at again
+        time.sleep(1.0)  # until the next disk space check
 
 
 # -- clocks

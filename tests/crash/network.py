@@ -32,16 +32,16 @@ NOWHERE = "02:00:00:00:00:01"
 
 
 class Network(Protocol):
-    """What a nemesis may do to the links between nodes."""
+    """The operations that a fault can perform on the links between nodes."""
 
     def cut(self, source: NodeProcess, target: NodeProcess) -> None:
-        """Nothing that `source` sends reaches `target` from now on."""
+        """Blocks all traffic from `source` to `target`."""
 
     def slow(self, delay_ms: float, bytes_per_s: float = 0) -> bool:
-        """Every link takes `delay_ms` and carries at most `bytes_per_s` (0: no limit). False: cannot be done here."""
+        """Adds `delay_ms` to every link and limits it to `bytes_per_s` (0: no limit). Returns False if unsupported."""
 
     def heal(self) -> None:
-        """All links are whole and fast."""
+        """Removes all cuts and slowdowns."""
 
     def close(self) -> None: ...
 
@@ -54,7 +54,7 @@ def separate(network: Network, groups: Sequence[Iterable[NodeProcess]]) -> None:
 
 
 class _Direction:
-    """One way of a pair of nodes."""
+    """One direction of the link between two nodes."""
 
     def __init__(self) -> None:
         self.open = asyncio.Event()
@@ -62,7 +62,7 @@ class _Direction:
 
 
 class Mesh:
-    """Proxies between the nodes, in a thread of their own. To be made before the nodes start."""
+    """Proxies between the nodes, running in their own thread. Create it before the nodes start."""
 
     def __init__(self, nodes: Sequence[NodeProcess]) -> None:
         self._nodes = {node.name: node for node in nodes}
@@ -137,13 +137,13 @@ class Mesh:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._carry(reader, far_writer, there))
                 group.create_task(self._carry(far_reader, writer, back))
-        except* (OSError, RuntimeError):  # uvloop says the latter of a transport that was closed by the other way
+        except* (OSError, RuntimeError):  # uvloop raises RuntimeError if the other direction closed the transport
             pass
         finally:
             far_writer.close()
 
     async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: _Direction) -> None:
-        """Takes bytes from one side to the other, late or not at all for now; the end of the one ends the other."""
+        """Forwards bytes in one direction, delaying or holding them as configured. EOF on one side closes the other."""
         queue: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(QUEUED_MAX)
         fetching = asyncio.create_task(self._fetch(reader, queue))
         try:
@@ -175,7 +175,7 @@ class Mesh:
                 return
 
     def _owner(self, port: int, target_port: int) -> str | None:
-        """The node whose process made the connection from local `port`; None if it is gone again."""
+        """Returns the node whose process owns the connection from local `port`, or None if it is already closed."""
         wanted = f":{port:04X} [0-9A-F]+:{target_port:04X} "
         inode = None
         for line in Path("/proc/net/tcp").read_text().splitlines():
@@ -223,7 +223,7 @@ class Namespaces:
         self._cuts.add((source.name, target.host))
 
     def slow(self, delay_ms: float, bytes_per_s: float = 0) -> bool:
-        """Only where the kernel has netem."""
+        """Slows the links down, if the kernel has netem."""
         return False
 
     def heal(self) -> None:
@@ -232,7 +232,7 @@ class Namespaces:
         self._cuts.clear()
 
     def close(self) -> None:
-        """Takes all away, so that another cluster can have the names. The nodes have been stopped."""
+        """Removes the namespaces and the bridge so that their names can be reused. The nodes must be stopped."""
         for name in self._names:
             ip("link", "del", f"v-{name}")
             ip("netns", "del", name)

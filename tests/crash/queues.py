@@ -22,7 +22,7 @@ import redis
 from tests.support.cluster import NodeProcess, TestCluster
 
 WAIT_S = 0.5
-AWAY_MS = 2000  # a job that was set aside for longer may be taken over
+AWAY_MS = 2000  # a job that has been pending for longer may be claimed by another worker
 REPEAT_S = 0.05
 DRAIN_S = 60.0
 
@@ -30,7 +30,7 @@ Jobs = list[bytes]
 
 
 class Lists:
-    """BLMOVE into a list of the worker's own."""
+    """A list queue: BLMOVE moves each job to the worker's own list."""
 
     def __init__(self, client: redis.Redis) -> None:
         self.client = client
@@ -50,7 +50,7 @@ class Lists:
 
 
 class Streams:
-    """A consumer group: XREADGROUP, XACK, and XAUTOCLAIM for what others have left."""
+    """A stream queue with a consumer group: XREADGROUP, XACK, and XAUTOCLAIM for abandoned jobs."""
 
     def __init__(self, client: redis.Redis) -> None:
         self.client = client
@@ -75,7 +75,7 @@ class Streams:
 
 
 class SortedSets:
-    """Scripts: the first job of one sorted set goes to another one, which holds the time until it may be taken over."""
+    """A sorted set queue: a script moves the first job to a second set, scored by the time when it may be reclaimed."""
 
     TAKE = """
         local job = redis.call('ZPOPMIN', KEYS[1])[1]
@@ -113,7 +113,7 @@ KINDS: tuple[type[Any], ...] = (Lists, Streams, SortedSets)
 
 
 class Traffic:
-    """Producers and workers of one kind of queue on all nodes, and what they were told."""
+    """Producers and workers of one kind of queue on all nodes, and the replies they received."""
 
     def __init__(self, kind: type[Any], nodes: Sequence[NodeProcess], pause_s: float) -> None:
         self.kind = kind
@@ -122,7 +122,7 @@ class Traffic:
         self.in_doubt: set[bytes] = set()
         self.taken: Counter[bytes] = Counter()
         self.finished: dict[bytes, float] = {}
-        self.finishes: Counter[bytes] = Counter()  # acknowledgements that found the job set aside
+        self.finishes: Counter[bytes] = Counter()  # acknowledgements that found the job pending
         self.errors: Counter[str] = Counter()
         self.faults: list[str] = []
         self._lock = threading.Lock()
@@ -168,7 +168,7 @@ class Traffic:
             self.finished.setdefault(job, time.monotonic())
 
     def _ask(self, function: Callable[..., Any], *args: Any) -> Any:
-        """None: there was an error, and whether it was done is not known."""
+        """Calls `function`. Returns None after an error, in which case the outcome is unknown."""
         try:
             return function(*args) or 0
         except redis.RedisError as error:
@@ -178,7 +178,7 @@ class Traffic:
             return None
 
     def stop(self) -> None:
-        """Returns when all that was put is finished, or cannot be found."""
+        """Returns when every enqueued job is finished or cannot be found."""
         self._producing = False
         for thread in self._producers:
             thread.join()
@@ -199,7 +199,7 @@ class Traffic:
 
 
 def run(cluster: TestCluster, seconds: float, seed: int = 0, pause_s: float = 0.01) -> str:
-    """Kills one node after the other, the leader more often than not, and starts it again; then checks everything."""
+    """Repeatedly kills and restarts a node, usually the leader, and then checks all queues."""
     choice = random.Random(seed)
     with cluster.nodes[0].client() as client:
         client.xgroup_create("stream", "group", mkstream=True)

@@ -20,7 +20,7 @@ FILLING = 20_000
 
 
 def move_money(port: int, is_over: threading.Event, seed: int) -> None:
-    """From account to account, by transactions: the sum stays 0."""
+    """Transfers amounts between accounts in transactions, so that the sum stays 0."""
     rng = random.Random(seed)
     client = redis.Redis(port=port, socket_timeout=10)
     while not is_over.is_set():

@@ -32,7 +32,7 @@ class Traffic:
 
     def __init__(self, nodes: list[NodeProcess], label: str) -> None:
         self.pushed: list[bytes] = []
-        self.unsure: list[bytes] = []  # pushes that had an error
+        self.unsure: list[bytes] = []  # pushes with an unknown outcome
         self.popped: list[bytes] = []
         self.moved: list[bytes] = []
         self.errors: list[str] = []
@@ -111,7 +111,7 @@ def test_each_element_is_delivered_once_while_leaders_are_killed(cluster: TestCl
         traffic.stop()
         taken = traffic.popped + traffic.moved
         moved += traffic.moved
-        assert len(taken) == len(set(taken)), "an element was handed out twice"
+        assert len(taken) == len(set(taken)), "an element was delivered twice"
         assert set(traffic.pushed) <= set(taken), f"an element was lost: {set(traffic.errors)}"
         assert set(taken) <= {*traffic.pushed, *traffic.unsure}
         cluster.start()

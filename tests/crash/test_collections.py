@@ -29,7 +29,7 @@ KINDS = ("hash", "set", "zset", "list")
 
 
 class Window(threading.Thread):
-    """The collection `key`, and who writes it."""
+    """A sliding range of numbers in the collection `key`, and the thread that writes it."""
 
     def __init__(self, cluster: TestCluster, key: str, size: int = SIZE) -> None:
         super().__init__()
@@ -54,7 +54,7 @@ class Window(threading.Thread):
             self.error = error
 
     def _ask(self, *args: Any) -> Any:
-        """The reply of any node that gives one. What has no certain outcome is asked again."""
+        """Returns the reply of any node that answers. A command with an unknown outcome is retried."""
         end = time.monotonic() + PATIENCE_S
         while True:
             try:
@@ -114,7 +114,7 @@ class Window(threading.Thread):
 
 @contextmanager
 def written(windows: list[Window]) -> Iterator[None]:
-    """All of them are written meanwhile."""
+    """Keeps writing to all windows during the block."""
     for window in windows:
         window.start()
     try:
@@ -131,7 +131,7 @@ def written(windows: list[Window]) -> Iterator[None]:
 
 
 def go_on(windows: list[Window], steps: int = 5) -> None:
-    """Until each has been written some more."""
+    """Waits until each window has advanced by `steps`."""
     wanted = {window: window.steps + steps for window in windows}
     wait_until(lambda: all(each.steps >= steps or each.error for each, steps in wanted.items()), "they are written")
 
@@ -144,7 +144,7 @@ def check(cluster: TestCluster, windows: list[Window]) -> None:
 
 
 def miss_much(cluster: TestCluster, victim: NodeProcess, windows: list[Window]) -> None:
-    """Until the others' journals do not have what it lacks."""
+    """Writes until the entries that `victim` lacks have been trimmed from the other journals."""
     others = [node for node in cluster.nodes if node is not victim]
     seen = max(int(node.shards()[0]["last"]) for node in others)
     wait_until(
@@ -159,7 +159,7 @@ def miss_much(cluster: TestCluster, victim: NodeProcess, windows: list[Window]) 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[TestCluster]:
     options = {"JOURNAL_KEEP_BYTES": "1mb", "JOURNAL_SEGMENT_BYTES": "1mb", "SEGMENT_BYTES": "2mb"}
-    options["COLLECTION_MEMORY"] = "20mb"  # less than they take
+    options["COLLECTION_MEMORY"] = "20mb"  # less than the collections need
     with running_cluster(tmp_path, shards=1, **options) as cluster:
         yield cluster
 
@@ -178,7 +178,7 @@ def test_large_collections_survive_crashes_lag_and_corruption(cluster: TestClust
         victim.kill()
         with cluster.leader(0).client() as client:
             assert client.delete(doomed.key) == 1
-        cluster.leader(0).kill()  # with most of it still there; no majority is left
+        cluster.leader(0).kill()  # most of the data is still present; no majority remains
         time.sleep(0.5)
         cluster.start()
         go_on(windows)
@@ -213,5 +213,5 @@ def test_large_collections_survive_crashes_lag_and_corruption(cluster: TestClust
 
 
 def keys_bytes(node: NodeProcess) -> int:
-    """What keys take in memory, parts of large collections included."""
+    """Returns the memory used by keys, including the parts of large collections."""
     return int(node.info()["used_memory_keys"])

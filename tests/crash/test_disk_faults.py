@@ -84,7 +84,7 @@ def no_room(injector: Injector) -> None:
 
 @pytest.mark.parametrize("fails", [sync_of_the_journal, write_of_the_journal, write_of_the_data, no_room])
 def test_a_disk_failure_stops_the_node_and_loses_nothing(faulty: Faulty, fails: Callable[[Injector], None]) -> None:
-    """Never tried again, never acknowledged: a process that starts anew reads what is really there."""
+    """The failed operation is never retried or acknowledged. After a restart the node reads the real disk state."""
     cluster = faulty.cluster
     victim = cluster.leader(0)
     with writing(cluster.nodes) as writers:
@@ -157,7 +157,7 @@ def test_read_errors_are_treated_as_corruption_and_repaired(faulty: Faulty, at_t
 
 
 def test_a_slow_disk_on_one_node_does_not_affect_clients_of_others(faulty: Faulty) -> None:
-    """The majority does not wait for it."""
+    """The majority does not wait for the slow node."""
     cluster = faulty.cluster
     victim = cluster.nodes[2]
     with writing(cluster.nodes) as writers:
@@ -171,14 +171,15 @@ def test_a_slow_disk_on_one_node_does_not_affect_clients_of_others(faulty: Fault
 
 
 def test_low_disk_space_rejects_writes_as_not_applied_and_serves_reads(faulty: Faulty) -> None:
-    """On any file system: more headroom is asked for than there is, at every node, as any may lead by then."""
+    """Works on any file system by requiring more headroom than exists, on every node because any may become leader."""
     cluster = faulty.cluster
     (key,) = cluster.keys_of_shard(0, 1, "room")
     with cluster.leader(0).client() as client, cluster.followers(0)[0].client() as other:
         assert client.set(key, "before")
         with _headroom(cluster, 1 << 49):
-            for writer in (client, other):  # at the leader, and by another node
-                wait_until(lambda writer=writer: _refusal(writer, key, "before"), "writes are refused")  # in a moment
+            for writer in (client, other):  # on the leader and through another node
+                # Takes effect shortly.
+                wait_until(lambda writer=writer: _refusal(writer, key, "before"), "writes are refused")
                 refusal = _refusal(writer, key, "never")
                 assert re.fullmatch(r"MISCONF .* the command was not applied", refusal)
                 assert writer.get(key) == b"before"
@@ -199,7 +200,7 @@ def _headroom(cluster: TestCluster, size: int) -> Iterator[None]:
 
 
 def _refusal(client: redis.Redis, key: str, value: str) -> str:
-    """What a write is refused with, if it is."""
+    """Attempts a write and returns its error, if any."""
     try:
         client.set(key, value)
     except redis.ResponseError as error:
@@ -208,11 +209,11 @@ def _refusal(client: redis.Redis, key: str, value: str) -> str:
 
 
 def test_nodes_with_really_full_disks_reject_writes_and_recover(tmp_path: Path) -> None:
-    """File systems of a few megabytes; without the right to mount them, the two tests above must do."""
+    """Uses file systems of a few megabytes. Without permission to mount them, the two tests above have to suffice."""
     reason = why_not()
     if reason is not None:
         warnings.warn(f"no disk was really filled: {reason}; ENOSPC came by {Injector.how()} alone", stacklevel=1)
-        assert shutil.disk_usage(tmp_path).free < 1 << 49  # what the test above rests on
+        assert shutil.disk_usage(tmp_path).free < 1 << 49  # the test above depends on this
         return
     command = isolated([sys.executable, "-m", full_disk.__name__, str(tmp_path / "disks")])
     done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, env=environment({}), timeout=FULL_DISK_S)
@@ -231,7 +232,7 @@ def unix_ms(cluster: TestCluster, number: int) -> int:
 def test_both_injectors_can_shift_the_clock_and_fail_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
-    """By the preloaded library and by what stands for it without a compiler: the tests above work with either."""
+    """Covers the preloaded library and its Python fallback, since the tests above may run with either."""
     if how == "python":
         monkeypatch.setattr(inject, "library", lambda: None)
     elif inject.library() is None:
@@ -279,7 +280,7 @@ def test_an_expired_key_stays_expired_when_clocks_jump_back_and_leaders_change(f
 
 
 def test_a_follower_whose_clock_is_ahead_expires_nothing(faulty: Faulty) -> None:
-    """Only leaders read the clock, and what they saw is replicated."""
+    """Only leaders read the clock, and the time they read is replicated."""
     cluster = faulty.cluster
     keys = [cluster.keys_of_shard(shard, 1, "ahead")[0] for shard in range(3)]
     leaders = cluster.leaders()

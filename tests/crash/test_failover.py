@@ -23,7 +23,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
 
 @pytest.fixture(autouse=True)
 def _all_run(cluster: TestCluster) -> None:
-    """Each test finds all nodes running, whatever the last one left behind."""
+    """Restarts any node that the previous test left stopped."""
     cluster.start()
 
 
@@ -32,7 +32,7 @@ def elsewhere(writers: Sequence[Writer], node: NodeProcess) -> list[Writer]:
 
 
 def assert_only_waited(writers: Sequence[Writer]) -> None:
-    """These clients saw no broken connection and no error, so no command waited longer than `cluster-timeout-ms`."""
+    """Asserts that the writers saw no disconnect or error, so no command waited longer than `cluster-timeout-ms`."""
     for writer in writers:
         assert (writer.errors, writer.reconnects) == ([], 0), writer.name
 
@@ -47,7 +47,7 @@ def test_killing_a_leader_loses_nothing_and_clients_of_other_nodes_only_wait(clu
         leader.start()
         cluster.wait_ready()
         go_on(writers)
-        cluster.wait_home()  # leadership is handed back under load
+        cluster.wait_home()  # leadership is transferred back under load
         go_on(writers)
     assert_only_waited(elsewhere(writers, leader))
     check(cluster, writers)
@@ -97,7 +97,7 @@ def test_a_rolling_restart_under_load_causes_no_client_error(cluster: TestCluste
 
 
 def test_a_cluster_client_follows_the_leaders_through_a_failover(cluster: TestCluster) -> None:
-    """The map names nodes that can wait for the next leader, so that it sees no error."""
+    """The slot map names nodes that can wait for the next leader, so the client sees no error."""
     client = RedisCluster(startup_nodes=[ClusterNode("127.0.0.1", node.cluster_port) for node in cluster.nodes])
     keys = [cluster.keys_of_shard(shard, 1, "cluster-client")[0] for shard in range(3)]
     for key in keys:
@@ -115,7 +115,7 @@ def test_a_cluster_client_follows_the_leaders_through_a_failover(cluster: TestCl
 
 
 def test_a_frozen_leader_serves_no_stale_read_when_it_resumes(cluster: TestCluster) -> None:
-    """Its lease ran out while it did not run: it must ask, not answer what it remembers."""
+    """Its lease expired while it was frozen, so it must confirm its leadership instead of reading local state."""
     (key,) = cluster.keys_of_shard(0, 1, "frozen")
     leader = cluster.leader(0)
     others = [node for node in cluster.nodes if node is not leader]

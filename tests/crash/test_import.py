@@ -19,7 +19,7 @@ from tests.support.cluster import ROOT, free_ports, running_cluster, running_red
 
 
 def write(port: int, is_over: threading.Event) -> None:
-    """Writes that must not be repeated, to a few keys, in two databases; some name two keys."""
+    """Sends non-idempotent writes to a few keys in two databases. Some of them involve two keys."""
     first, second = redis.Redis(port=port), redis.Redis(port=port, db=3)
     number = 0
     while not is_over.wait(0.005):
@@ -79,7 +79,7 @@ def wait_for(client: redis.Redis, count: bytes | None) -> None:
 
 
 def test_an_import_continues_when_the_source_restarts(tmp_path: Path) -> None:
-    """Also the second time, when it has another history."""
+    """This includes a second restart, after which the source has a different replication history."""
     port, process = free_ports(1), None
     with respkv.Server() as server:
         ours = server.client()
@@ -100,7 +100,7 @@ def test_an_import_continues_when_the_source_restarts(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("keeps_data", [False, True])
 def test_an_import_ends_when_the_source_was_killed(tmp_path: Path, keeps_data: bool) -> None:
-    """That cannot go on then, whether it has its data or not. What had come is there."""
+    """The import cannot resume, whether or not the source kept its data. Data imported so far is kept."""
     option = ("--appendonly", "yes" if keeps_data else "no")
     with respkv.Server() as server:
         ours = server.client()

@@ -50,7 +50,7 @@ def test_a_large_value_is_written_and_read_through_any_node_while_others_are_ser
 
 
 def write(node: NodeProcess, key: str, content: Content, outcome: list[str]) -> None:
-    """SET, and what was answered: nothing if the connection broke."""
+    """Sends SET and records the reply in `outcome`, or nothing if the connection broke."""
     with contextlib.suppress(OSError), node.connect(TIMEOUT_S) as sock:
         try:
             send_set(sock, key, content)

@@ -26,7 +26,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
 
 @pytest.fixture
 def cluster(shared: TestCluster) -> Iterator[TestCluster]:
-    """All nodes run and are not frozen, before and after."""
+    """Ensures that all nodes are running and not frozen, before and after the test."""
     shared.start()
     shared.wait_home()
     yield shared
@@ -44,7 +44,7 @@ def short_timeout(node: NodeProcess) -> Iterator[None]:
 
 
 def waited_s(port: int, *command: str, match: str) -> float:
-    """How long `command` took to get an error that matches. Fails if the node ignores `short_timeout`."""
+    """Returns how long `command` took to fail with a matching error. Fails if the node ignores `short_timeout`."""
     with Client(Address("127.0.0.1", port), LONG_TIMEOUT_MS / 2000) as client:
         began = time.monotonic()
         with pytest.raises(ClientError, match=match):
@@ -143,7 +143,7 @@ def test_a_leader_without_a_majority_serves_no_stale_reads(cluster: TestCluster)
 
 
 def cluster_lease_is_over(client: redis.Redis) -> bool:
-    """A read that is not served at once has found no lease."""
+    """Whether the lease has expired, judged by a read that is not served immediately."""
     try:
         client.get("old")
     except redis.ResponseError:

@@ -54,7 +54,7 @@ def keys(node: NodeProcess) -> set[str]:
 
 
 def wait_identified(cluster: TestCluster) -> None:
-    """All nodes have the same cluster id and have recorded each other's current run."""
+    """Waits until all nodes have the same cluster id and have recorded each other's current incarnation."""
 
     def is_identified() -> bool:
         stored = [manifest.read(node.directory) for node in cluster.nodes]
@@ -66,7 +66,7 @@ def wait_identified(cluster: TestCluster) -> None:
 
 
 def forget_manifests(*directories: Path) -> None:
-    """Leaves directories as released versions wrote them."""
+    """Removes the manifests, which leaves the directories as released versions wrote them."""
     for directory in directories:
         manifest.path_in(directory).unlink()
 

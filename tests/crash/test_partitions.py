@@ -33,7 +33,7 @@ class Cut:
         self.mesh = Mesh(self.cluster.nodes)
 
     def isolate(self, node: NodeProcess) -> list[NodeProcess]:
-        """Returns the others."""
+        """Cuts `node` off and returns the other nodes."""
         others = [other for other in self.cluster.nodes if other is not node]
         separate(self.mesh, [[node], others])
         return others
@@ -62,7 +62,7 @@ def cut(shared: Cut) -> Cut:
 
 
 def test_a_cut_is_one_way_and_delivers_buffered_data_after_healing(cut: Cut) -> None:
-    """The other tests stand on this: a follower that is not heard hears its leader, and the other way round."""
+    """The other tests rely on this: a follower whose messages are blocked still hears its leader, and vice versa."""
     cut.cluster.wait_home()
     leader = cut.cluster.leader(0)
     follower = cut.cluster.followers(0)[0]
@@ -84,7 +84,7 @@ def test_a_cut_is_one_way_and_delivers_buffered_data_after_healing(cut: Cut) -> 
 
 
 def test_a_partitioned_leader_serves_no_stale_reads(cut: Cut) -> None:
-    """It may answer what it had while nobody else could have written; from the first new write on it must not."""
+    """It may serve its old value until another leader could have written, but never after the first new write."""
     (key,) = cut.cluster.keys_of_shard(0, 1, "stale")
     leader = cut.cluster.leader(0)
     with leader.client(socket_timeout=30) as client:
@@ -116,7 +116,7 @@ def test_a_partitioned_leader_serves_no_stale_reads(cut: Cut) -> None:
     reader.join(120)
     assert not reader.is_alive()
     assert all("not applied" in text for text in refusals), refusals
-    assert any(answer == b"old" for _, answer in answers), "the leader served reads before"
+    assert any(answer == b"old" for _, answer in answers), "the leader served no read before the new write"
     assert [answer for asked, answer in answers if asked > written and answer != b"new"] == []
 
 
@@ -164,8 +164,8 @@ def test_a_write_to_a_partitioned_leader_is_never_acknowledged_and_replicas_conv
 
 
 def test_a_node_that_returns_from_a_partition_does_not_depose_the_leaders(cut: Cut) -> None:
-    """It stood for election all the time and nobody heard it: without PreVote its term would be far ahead."""
-    cut.cluster.wait_home()  # a leader that goes home meanwhile would begin a term, too
+    """The node campaigned throughout the partition. Without PreVote its term would be far ahead."""
+    cut.cluster.wait_home()  # a transfer to the preferred leader would also start a new term
     leaders = cut.cluster.leaders()
     victim = cut.cluster[leaders[0]]
     others = cut.isolate(victim)
@@ -178,7 +178,7 @@ def test_a_node_that_returns_from_a_partition_does_not_depose_the_leaders(cut: C
 
 
 def test_kernel_level_partitions_lose_nothing() -> None:
-    """Packets vanish without a word, as on a real network. Where there are no namespaces, proxies cut the links."""
+    """Packets are dropped silently, as on a real network. Without namespaces, proxies cut the links instead."""
     reason = why_not()
     network = "namespaces" if reason is None else "mesh"
     if reason is not None:

@@ -22,7 +22,7 @@ CLIENTS = 4
 
 
 class Counting:
-    """Clients that add to counters of their own through nodes, in pipelines; `sums` is what they were told."""
+    """Clients that increment their own counters in pipelines. `sums` holds the values they were acknowledged."""
 
     def __init__(self) -> None:
         self.sums: dict[str, int] = {}

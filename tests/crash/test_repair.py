@@ -18,9 +18,9 @@ VALUE = bytes(range(256)) * 16
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
-    """One with sealed files, and a journal that does not reach back to the first entry."""
+    """A cluster with sealed files and a journal that no longer contains the first entry."""
     options = {"JOURNAL_KEEP_BYTES": "1mb", "JOURNAL_SEGMENT_BYTES": "1mb", "SEGMENT_BYTES": "1mb"}
-    options |= {"READ_CACHE_BYTES": "0"}  # what is read is read from the file
+    options |= {"READ_CACHE_BYTES": "0"}  # every read goes to the file
     with running_cluster(tmp_path_factory.mktemp("repair"), **options) as cluster:
         with cluster.nodes[0].client() as client:
             for start in range(0, 3000, 100):
@@ -53,7 +53,7 @@ def flip(file: Path, at: int) -> None:
 
 
 def flip_in_data(node: NodeProcess) -> None:
-    """In a sealed file, whose hint is gone, so that the start has to read it."""
+    """Flips a bit in a sealed file and removes its hint file, so that startup has to read it."""
     file = sealed_files(node, 1)[0]
     file.with_suffix(".hint").unlink()
     flip(file, 500)
@@ -133,7 +133,7 @@ def flip_value_in_place(node: NodeProcess, shard: int, key: str) -> None:
 
 
 def ask(node: NodeProcess, *args: str) -> object:
-    """The reply; an error or a broken connection as what it is."""
+    """Returns the reply, or the exception for an error reply or a broken connection."""
     try:
         return node.call(*args)
     except (ClientError, OSError) as error:
@@ -141,7 +141,7 @@ def ask(node: NodeProcess, *args: str) -> object:
 
 
 def plant_damage(cluster: TestCluster, victim: NodeProcess, name: str) -> str:
-    """A key of shard 1 whose value is damaged on the disk of `victim`, which runs and does not know."""
+    """Corrupts a value of shard 1 on the disk of the running node `victim`, and returns its key."""
     (key,) = cluster.keys_of_shard(1, 1, f"met:{name}:")
     with victim.client() as client:
         assert client.set(key, VALUE)
@@ -174,7 +174,7 @@ def test_a_read_that_hits_corruption_is_served_by_another_replica(cluster: TestC
 
 
 def test_a_write_that_hits_corruption_is_applied_once_or_reported_as_unknown(cluster: TestCluster) -> None:
-    """APPEND reads where it is run: on the leader."""
+    """APPEND reads the value on the leader, where it executes."""
     cluster.start()
     cluster.wait_home()
     victim = cluster.leader(1)
@@ -187,7 +187,8 @@ def test_a_write_that_hits_corruption_is_applied_once_or_reported_as_unknown(clu
     length = len(VALUE)
     for reply in replies:
         if isinstance(reply, int):
-            assert reply in ([length + 1, length + 2] if bad else [length + 1])  # the unknown one was done, or not
+            # The write with unknown outcome may or may not be applied.
+            assert reply in ([length + 1, length + 2] if bad else [length + 1])
             length = reply
     with victim.client() as client:
         assert client.get(key) == VALUE + b"x" * (length - len(VALUE))
@@ -236,7 +237,7 @@ def test_a_leader_does_not_propagate_corruption_to_a_wiped_node(cluster: TestClu
     flip_value_in_place(leader, 1, keys[20])
     assert empty.stop() == 0
     lose_everything(empty)
-    time.sleep(5)  # what was verified for an earlier snapshot is verified again after so long
+    time.sleep(5)  # files verified for an earlier snapshot are verified again after this time
     empty.start()
     assert_repairs_itself(cluster, leader, log_bytes, pid)
     wait_until(lambda: is_repaired(empty), "the empty node is refilled", 90)

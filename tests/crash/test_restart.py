@@ -17,7 +17,7 @@ from tests.support.cluster import ROOT, START_S, TestCluster, environment, runni
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
-    """One that keeps so little journal that a node which missed a few MB needs a snapshot."""
+    """A cluster with so small a journal that a node that missed a few MB needs a snapshot."""
     options = {"JOURNAL_KEEP_BYTES": "1mb", "JOURNAL_SEGMENT_BYTES": "1mb", "SEGMENT_BYTES": "4mb"}
     with running_cluster(tmp_path_factory.mktemp("restart"), **options) as cluster:
         yield cluster
@@ -55,7 +55,7 @@ def test_a_node_that_missed_more_than_the_journal_keeps_catches_up_by_snapshot(c
     check(cluster, writers)
     with missing.client() as client:
         assert client.mget("much:0", "much:239") == [value + b"0", value + b"239"]
-    missing.kill()  # what was installed is as durable as what was written
+    missing.kill()  # an installed snapshot must be as durable as a write
     missing.start()
     cluster.wait_ready()
     cluster.assert_replicas_equal()
@@ -96,7 +96,7 @@ def test_a_second_process_on_the_same_directory_is_refused(cluster: TestCluster)
 
 @contextmanager
 def respkv_cluster(directory: Path) -> Iterator[subprocess.Popen[str]]:
-    """The command as a person runs it; SIGTERM at the end must stop it and its nodes with status 0."""
+    """Runs `respkv cluster`. SIGTERM at the end must stop it and its nodes with status 0."""
     command = [sys.executable, "-m", "respkv", "cluster", str(directory)]
     process = subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=ROOT, env=environment({})

@@ -10,12 +10,12 @@ import pytest
 from tests.crash.inject import Injector
 from tests.support.cluster import running_cluster
 
-STOOD_S = 1.5  # by then another node leads
+STOOD_S = 1.5  # long enough for another node to become leader
 
 
 @pytest.mark.parametrize("read_mode", ["lease", "readindex"])
 def test_a_leader_serves_no_stale_read_after_its_vm_was_paused(tmp_path: Path, read_mode: str) -> None:
-    """By its clocks its lease lasts. What the new leader has sent it comes before what clients ask then."""
+    """By its own clocks the lease is still valid. Messages from the new leader must be handled before client reads."""
     with running_cluster(tmp_path / "cluster", shards=1, start=False, READ_MODE=read_mode) as cluster:
         injectors = {node.name: Injector(node) for node in cluster.nodes}
         cluster.start()

@@ -23,7 +23,7 @@ _numbers = itertools.count(1)
 
 
 class Teller(threading.Thread):
-    """One client of `node`, that counts in turn on each of the keys `n{tag}` and notes it in `log{tag}`."""
+    """A client of `node` that increments each key `n{tag}` in turn and logs the increment in `log{tag}`."""
 
     def __init__(self, node: NodeProcess, tags: Sequence[str]) -> None:
         super().__init__(name=f"{node.name}.{next(_numbers)}", daemon=True)
@@ -78,7 +78,7 @@ class Teller(threading.Thread):
         elif reply is None:
             self.not_done[tag].add(mark)
             self.called_off += 1
-            self._stop_asked.wait(random.random() * 0.1)  # or clients near the leader leave no room for the others
+            self._stop_asked.wait(random.random() * 0.1)  # otherwise clients on the leader starve the others
         elif "may have been applied" not in str(reply):
             assert "not applied" in str(reply), reply
             self.not_done[tag].add(mark)
@@ -98,7 +98,7 @@ def counting(cluster: TestCluster, tags: Sequence[str]) -> Iterator[list[Teller]
 
 
 def go_on(tellers: Sequence[Teller], acks: int = 5) -> None:
-    """Waits until each has counted `acks` times more."""
+    """Waits until each client has `acks` more acknowledged increments."""
     wanted = [teller.acks + acks for teller in tellers]
     wait_until(
         lambda: all(teller.acks >= count or teller.fault for teller, count in zip(tellers, wanted, strict=True)),
@@ -108,7 +108,7 @@ def go_on(tellers: Sequence[Teller], acks: int = 5) -> None:
 
 
 def check(cluster: TestCluster, tags: Sequence[str], tellers: Sequence[Teller]) -> None:
-    """Every transaction is there as a whole, once, if its client was told so, and not if it was told the contrary."""
+    """Asserts that acknowledged transactions were applied atomically and once, and rejected ones not at all."""
     for teller in tellers:
         assert teller.fault is None, f"{teller.name}: {teller.fault}"
     for node in cluster.running:
@@ -116,11 +116,13 @@ def check(cluster: TestCluster, tags: Sequence[str], tellers: Sequence[Teller]) 
             with node.client() as client:
                 value, log = client.mget(f"n{{{tag}}}", f"log{{{tag}}}")
             marks = Counter(log.decode().split(";")[:-1])
-            assert int(value) == marks.total(), f"{node.name}: {marks.total()} transactions counted {value}"
-            assert set(marks.values()) == {1}, f"{node.name}: something was applied twice"
+            assert int(value) == marks.total(), (
+                f"{node.name}: the counter is {value} after {marks.total()} transactions"
+            )
+            assert set(marks.values()) == {1}, f"{node.name}: a transaction was applied twice"
             for teller in tellers:
-                assert teller.done[tag] <= marks.keys(), f"{node.name}: acknowledged and lost"
-                assert not teller.not_done[tag] & marks.keys(), f"{node.name}: refused and applied"
+                assert teller.done[tag] <= marks.keys(), f"{node.name}: an acknowledged transaction is lost"
+                assert not teller.not_done[tag] & marks.keys(), f"{node.name}: a rejected transaction was applied"
     cluster.assert_replicas_equal()
 
 
@@ -136,7 +138,7 @@ def test_counters_lose_no_update_when_each_leader_is_killed(tmp_path: Path) -> N
                 leader.start()
                 cluster.wait_ready()
                 go_on(tellers)
-        assert sum(teller.called_off for teller in tellers), "the clients never met"
+        assert sum(teller.called_off for teller in tellers), "the clients never conflicted"
         check(cluster, tags, tellers)
 
 

@@ -15,7 +15,7 @@ from tests.crash.clients import FAR_S
 from tests.crash.trial import Trial
 from tests.crash.writers import FAILOVER_TIMEOUT_MS
 
-SHORT_S = 1.2  # longer than it takes to elect a leader, most of the time
+SHORT_S = 1.2  # usually longer than an election
 
 PROCESSES = (
     "kill one node", "kill the leader", "kill a minority", "kill a majority", "kill all nodes at once",

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 
 def waits(cluster: TestCluster, name: str, command: str) -> tuple[object, float]:
-    """The reply to `command` on node `name` after a write by the same connection, and how long it took."""
+    """Sends a write and `command` on one connection to node `name`. Returns the reply and the elapsed time."""
     with Wire(cluster[name].port) as wire:
         assert wire("SET key value") == b"OK"
         start = time.monotonic()
@@ -51,7 +51,7 @@ def test_wait_counts_followers_and_returns_when_there_are_enough(tmp_path: Path)
 def test_wait_covers_the_earlier_writes_of_its_pipeline(tmp_path: Path) -> None:
     with running_cluster(tmp_path, nodes=3, shards=2) as cluster:
         wait_until(lambda: set(cluster.leaders().values()) == {"n1", "n2"}, "n1 and n2 lead, n3 does not")
-        with Wire(cluster["n3"].port) as wire:  # both shards are led by others
+        with Wire(cluster["n3"].port) as wire:  # other nodes lead both shards
             wire.send(*(f"INCR key:{number}" for number in range(50)), "WAIT 2 10000", "WAIT 2 10000", "GET key:7")
             lines = [wire.rest_of_line() for _ in range(52)]
             assert lines == [b":1\r\n"] * 50 + [b":2\r\n"] * 2

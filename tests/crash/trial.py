@@ -33,7 +33,10 @@ READ_KEYS = 200
 
 
 class Trial:
-    """See the module. `network`: "mesh" (proxies), "namespaces" (only inside `tests.crash.isolated`) or "plain"."""
+    """A cluster with clients, under faults.
+
+    `network` is "mesh" (proxies), "namespaces" (only inside `tests.crash.isolated`) or "plain".
+    """
 
     def __init__(
         self,
@@ -54,7 +57,7 @@ class Trial:
         hosts = Namespaces.hosts(nodes) if network == "namespaces" else ()
         self.cluster = TestCluster(directory, nodes, shards, replicas, hosts, **options)
         self.replicas = min(nodes, replicas)
-        self.unreadable: set[NodeProcess] = set()  # their disks could not be read for a while
+        self.unreadable: set[NodeProcess] = set()  # nodes whose disks had injected read errors
         self.injectors = {node.name: Injector(node) for node in self.cluster.nodes}
         self.network: Network | None = None
         if network != "plain":
@@ -68,7 +71,9 @@ class Trial:
         self._began = time.monotonic()
 
     def _make_clients(self, per_node: int, think_s: float) -> list[Client]:
-        """On each node: one without a pipeline, one with one; every third of the latter uses the cluster view."""
+        """Creates unpipelined and pipelined clients on each node. Every third pipelined client uses the cluster
+        view.
+        """
         made = []
         for number, node in enumerate(self.cluster.nodes):
             for place in range(per_node):
@@ -85,7 +90,7 @@ class Trial:
     def connections(self) -> list[Connection]:
         return [*self.clients, *self.watchers]
 
-    # -- life
+    # -- lifecycle
 
     def __enter__(self) -> Self:
         try:
@@ -121,7 +126,7 @@ class Trial:
     # -- faults
 
     def cycle(self, kind: str, seconds: float | None = None) -> None:
-        """One fault from its beginning to the cluster being whole again."""
+        """Injects one fault and waits until the cluster has recovered."""
         self.cycles += 1
         fault = nemesis.FAULTS[kind]
         lasts_s = seconds if seconds is not None else self.random.uniform(*fault.lasts_s)
@@ -134,7 +139,7 @@ class Trial:
         self._check_spared(kind, spared, since)
 
     def make_whole(self) -> None:
-        """Takes every fault away, starts what stopped, and waits until the cluster serves."""
+        """Removes every fault, restarts stopped nodes, and waits until the cluster serves."""
         if self.network is not None:
             self.network.heal()
         for injector in self.injectors.values():
@@ -147,16 +152,19 @@ class Trial:
         self.cluster.wait_ready(WHOLE_S)
 
     def go_on(self, connections: Sequence[Connection] | None = None, replies: int = GO_ON_REPLIES) -> None:
-        """Waits until every client (or each of these) has been answered a few times more."""
+        """Waits until every client, or each of `connections`, has received `replies` more replies."""
         wanted = [(one, one.replies + replies) for one in connections or self.connections]
         wait_until(lambda: all(one.replies >= count or one.fault for one, count in wanted), "clients go on", WHOLE_S)
 
     def clients_of(self, nodes: Sequence[NodeProcess]) -> list[Client]:
-        """Those that use the standalone view of one of these nodes."""
+        """Returns the clients that use the standalone view of one of these nodes."""
         return [client for client in self.clients if client.node in nodes and not client.cluster_view]
 
     def _check_spared(self, kind: str, spared: Sequence[NodeProcess], since: float) -> None:
-        """A node without a replica cannot learn what became of a write whose leader died: there, errors are honest."""
+        """Asserts that the clients of spared nodes saw no error.
+
+        A node without a replica cannot learn the outcome of a write whose leader died, so errors there are legitimate.
+        """
         if self.replicas < len(self.cluster.nodes):
             return
         for client in self.clients_of(spared):
@@ -165,17 +173,17 @@ class Trial:
                 errors = [text for text in errors if "this replica's data are damaged" not in text]
             assert not errors, f"{kind}: client {client.name} of {client.node.name}, which was spared, saw {errors[:3]}"
 
-    # -- afterwards
+    # -- verification
 
     def verify(self) -> str:
-        """Raises AssertionError for what must not be; returns a line about what was checked."""
+        """Raises AssertionError on a violation; otherwise returns a one-line summary of what was checked."""
         self.say("verifying")
         self.stop_clients()
         for connection in self.connections:
             assert connection.fault is None, f"{connection.name}: {connection.fault}"
         for node in self.cluster.nodes:
             self._read_all(node)
-        verdict = check(self.history.operations, expiry=False)  # all expiries are far away
+        verdict = check(self.history.operations, expiry=False)  # no key expires during a trial
         assert verdict.fine, str(verdict)
         self.cluster.assert_replicas_equal()
         outcomes = [operation.outcome for operation in self.history.operations]
@@ -192,7 +200,7 @@ class Trial:
             assert not connection.is_alive(), f"{connection.name} hangs"
 
     def _read_all(self, node: NodeProcess) -> None:
-        """Reads each key once more, as part of the history: no order explains an acknowledged write that is gone."""
+        """Adds a final read of each key to the history, so that a lost acknowledged write fails the check."""
         keys = sorted({key for operation in self.history.operations for key in _keys(operation.args)})
         reader = hiredis.Reader()
         with node.connect(30) as connection:

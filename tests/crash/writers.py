@@ -26,7 +26,7 @@ import hiredis
 from tests.support.cluster import POLL_S, NodeProcess, TestCluster, wait_until
 
 COUNTERS = 6
-SETS_MIN = 8  # in a pipeline of SETs only
+SETS_MIN = 8  # in a SET-only pipeline
 PIPELINE_MAX = 6
 PIPELINES_MAX = 100
 REPLY_S = 30.0
@@ -34,13 +34,13 @@ REPLY_S = 30.0
 # more than the default cluster-timeout-ms, and on a busy machine any leader can be slow.
 FAILOVER_TIMEOUT_MS = "15000"
 
-_numbers = itertools.count(1)  # no two writers share a name, and so a key
+_numbers = itertools.count(1)  # gives each writer a unique name, and so unique keys
 
 Command = tuple[bytes, ...]
 
 
 class Writer(threading.Thread):
-    """One client of `node`. `errors` and `pauses` tell what it went through; `fault` what no server may do."""
+    """A client of `node`. `errors` and `pauses` record what it observed, and `fault` any invariant violation."""
 
     def __init__(self, node: NodeProcess, name: str, *, scripts: bool = False) -> None:
         super().__init__(name=name, daemon=True)
@@ -62,7 +62,7 @@ class Writer(threading.Thread):
         self._reader = hiredis.Reader()
         self._random = random.Random(name)
         self._number = 0
-        self._pipelines = 0  # to come, of nothing but SETs
+        self._pipelines = 0  # remaining SET-only pipelines
         self._heard_at = time.monotonic()
 
     def run(self) -> None:
@@ -84,10 +84,10 @@ class Writer(threading.Thread):
         assert not self.is_alive(), f"{self.name} hangs"
 
     def restart_clock(self) -> None:
-        """`longest_pause_s` counts from now."""
+        """Resets `longest_pause_s`."""
         self.longest_pause_s, self._heard_at = 0.0, time.monotonic()
 
-    # -- inside
+    # -- internals
 
     def _connect(self) -> None:
         try:
@@ -180,7 +180,7 @@ class Writer(threading.Thread):
 
 @contextmanager
 def writing(nodes: Sequence[NodeProcess], per_node: int = 2, *, scripts: bool = False) -> Iterator[list[Writer]]:
-    """Writers on each of `nodes` until the block ends; by then each has been heard."""
+    """Runs writers on each of `nodes` during the block. Each has been acknowledged at least once on entry."""
     writers = [
         Writer(node, f"{node.name}.{next(_numbers)}", scripts=scripts) for node in nodes for _ in range(per_node)
     ]
@@ -207,7 +207,7 @@ def go_on(writers: Sequence[Writer], acks: int = 30, timeout_s: float = 60.0) ->
 
 
 def check(cluster: TestCluster, writers: Sequence[Writer]) -> None:
-    """All promises of what was acknowledged, read on every node; then that the replicas are equal."""
+    """Checks the outcome of every write on every node, and then that the replicas are equal."""
     for writer in writers:
         assert writer.fault is None, f"{writer.name}: {writer.fault}"
     for node in cluster.running:
@@ -223,9 +223,9 @@ def _check_sets(node: NodeProcess, writer: Writer, client: Any) -> None:
     for start in range(0, len(acknowledged), 500):
         part = acknowledged[start : start + 500]
         for (key, wanted), found in zip(part, client.mget([key for key, _ in part]), strict=True):
-            assert found == wanted, f"on {node.name}, {key!r} was acknowledged and is {found!r}"
+            assert found == wanted, f"on {node.name}, {key!r} was acknowledged but is {found!r}"
     for key in writer.refused:
-        assert client.get(key) is None, f"on {node.name}, {key!r} was 'not applied' and is there"
+        assert client.get(key) is None, f"on {node.name}, {key!r} was 'not applied' but exists"
 
 
 def _check_counters(node: NodeProcess, writer: Writer, client: Any) -> None:

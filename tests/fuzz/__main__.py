@@ -69,7 +69,7 @@ def _passes(name: str, seed: int) -> bool:
 
 
 def _with_atheris(names: list[str], seconds: float, arguments: list[str]) -> int:
-    """Coverage-guided, if atheris is there. Does not return: libFuzzer ends the process."""
+    """Runs coverage-guided fuzzing if atheris is installed. It then never returns, because libFuzzer exits."""
     import atheris  # type: ignore[import-not-found]
 
     def one(data: bytes) -> None:

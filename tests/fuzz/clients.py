@@ -57,7 +57,7 @@ def parsed(parser: Parser | StrictParser, chunks: list[bytes]) -> tuple[list[lis
 
 
 def resp(rng: Random) -> None:
-    """Both tiers and any cutting make the same of it: commands, and at most a protocol error."""
+    """Both parser tiers give the same commands, and at most one protocol error, for any chunking of the input."""
     data = encode_commands(commands(rng))
     if rng.randrange(8):
         data = mutate(rng, data, WORDS)
@@ -69,7 +69,7 @@ def resp(rng: Random) -> None:
 
 
 def inline(rng: Random) -> None:
-    """A line is split into words or has unbalanced quotes."""
+    """An inline command is either split into words or rejected for unbalanced quotes."""
     alphabet = b"ab \t\v\"'\\xn0f\x00\xff{}"
     line = bytes(rng.choice(alphabet) for _ in range(rng.randrange(40)))
     try:
@@ -81,7 +81,7 @@ def inline(rng: Random) -> None:
 
 
 def glob(rng: Random) -> None:
-    """Any pattern of a few hundred bytes is decided on any text, in about the time of pattern times text."""
+    """Matching any pattern of a few hundred bytes takes time roughly proportional to pattern size times text size."""
     alphabet = rng.choice((b"a*", b"a*?", b"ab*?[]^-\\", bytes(range(256))))
     pattern = bytes(rng.choice(alphabet) for _ in range(rng.randrange(60))) * rng.choice((1, 1, 5))
     text = rng.choice((b"a", b"ab", some_bytes(rng))) * rng.choice((1, 10, 500))
@@ -96,7 +96,7 @@ def _machine() -> Machine:
 
 
 def _run(machine: Machine, now_ms: int, ops: list[list[bytes]]) -> list[Reply]:
-    """As a leader does: what the commands write is encoded, decoded and applied."""
+    """Executes commands as a leader does: their writes are encoded, decoded and applied."""
     ran = machine.run(now_ms, [Ops(ops)])
     entry = decode_entry(encode_entry(machine.db.now_ms, [], [written(ran.changes.batch.columns())]))
     machine.apply(machine.applied + 1, 1, entry.now_ms, columns_of(entry.writes), ran)
@@ -131,7 +131,7 @@ BYTES_MAX = 200_000
 
 
 def dump_payload(rng: Random) -> bytes:
-    """What RESTORE takes, bent, with a right checksum: every client can make that."""
+    """Returns a mutated RESTORE payload with a valid checksum, which any client can produce."""
     if rng.randrange(3):
         code, body, *_ = rng.choice(FORMS[:-1])
     else:
@@ -142,7 +142,7 @@ def dump_payload(rng: Random) -> bytes:
 
 
 def dumps(rng: Random) -> None:
-    """A payload of RESTORE is a value of allowed size that can be dumped, or refused."""
+    """A RESTORE payload is either rejected or yields a value of permitted size that can be dumped."""
     try:
         value = rdb.load(dump_payload(rng), BYTES_MAX)
     except rdb.BadFormat:
@@ -153,8 +153,10 @@ def dumps(rng: Random) -> None:
 
 
 def data_commands(rng: Random) -> None:
-    """Every data command with a right number of any arguments is run or refused: nothing escapes, and what it writes
-    can be applied."""
+    """Every data command with valid arity and arbitrary arguments is executed or rejected.
+
+    No exception escapes, and its writes can be applied.
+    """
     specs = [spec for parent in all_specs() for spec in parent.subcommands.values() or [parent] if spec.kind == "data"]
     machine = _machine()
     _run(machine, 1, [[b"FLUSHALL"], *KEYS])
@@ -170,7 +172,7 @@ def data_commands(rng: Random) -> None:
             args[2:4] = [b"0", dump_payload(rng)]
         assert machine.can_run(args), args
         if spec.is_readonly:
-            with suppress(ReadNeedsLog):  # the run answers it
+            with suppress(ReadNeedsLog):  # the write path answers it
                 encode(machine.read(args), 2)
         ops.append(args)
     for reply in _run(machine, rng.randrange(1 << 45), ops):
@@ -204,7 +206,7 @@ TOML_WORDS = (
 
 
 def configuration(rng: Random) -> None:
-    """A configuration is whole, or refused with a `ConfigError`."""
+    """A configuration is either fully valid or rejected with a `ConfigError`."""
     with tempfile.NamedTemporaryFile(suffix=".toml") as file:
         Path(file.name).write_bytes(mutate(rng, TOML.encode(), TOML_WORDS))
         flag = rng.choice(("port", "bind", "dir", "cluster-nodes", "x"))

@@ -38,7 +38,7 @@ def _read_all(path: Path) -> Files:
 
 
 def _damage(rng: Random, files: Files, words: tuple[bytes, ...]) -> Files:
-    """The files after an accident or two."""
+    """Returns the files with some random corruption."""
     files = dict(files)
     for _ in range(rng.choice((1, 1, 2))):
         name = rng.choice(sorted(files))
@@ -67,8 +67,10 @@ def _damage(rng: Random, files: Files, words: tuple[bytes, ...]) -> Files:
 
 @cache
 def _cask_files() -> tuple[Files, dict[bytes, set[bytes | None]], int]:
-    """The files of a store with several segments, hints, a merge, tombstones, a clear and values that were changed in
-    part; each key's values ever."""
+    """Returns the files of a sample store, and every value that each key ever had.
+
+    The store has several segments, hint files, a merge, tombstones, a clear and partially updated values.
+    """
     path, rng = _directory(), Random(1)
     known: dict[bytes, set[bytes | None]] = {}
     try:
@@ -98,7 +100,7 @@ def _cask_files() -> tuple[Files, dict[bytes, set[bytes | None]], int]:
 
 
 def _change_long(cask: Bitcask, number: int) -> bytes:
-    """Changes a part of a long value, or makes it. Returns all of it."""
+    """Creates or partially updates a large value, and returns the whole value."""
     batch = cask.batch()
     if b"long" in cask:
         batch.patch(b"long").write(number * 9, b"%d" % number)
@@ -111,7 +113,7 @@ def _change_long(cask: Bitcask, number: int) -> bytes:
 
 
 def data_files(rng: Random) -> None:
-    """A damaged store opens with values that were there, or says `Damaged`; and so does the offline check."""
+    """A corrupt store either opens with values that it once held or raises `Damaged`, and so does the offline check."""
     files, known, applied = _cask_files()
     path = _directory()
     try:
@@ -123,7 +125,7 @@ def data_files(rng: Random) -> None:
                 assert cask.applied <= applied
                 first = _contents(cask, known)
             with Bitcask(path, segment_bytes=SEGMENT_BYTES) as cask:
-                assert _contents(cask, known) == first, "opening twice gives the same"
+                assert _contents(cask, known) == first, "a second open gave different contents"
         except Damaged as damaged:
             assert damaged.file.parent == path or damaged.file == path
     finally:
@@ -172,7 +174,7 @@ def _journal_files() -> tuple[Files, Entries]:
 
 
 def journals(rng: Random) -> None:
-    """A damaged journal opens with entries that were there, or says `JournalCorrupt`; and so does the check."""
+    """A corrupt journal opens with entries it once held, or raises `JournalCorrupt`, as does the check."""
     files, ever = _journal_files()
     path = _directory()
     try:
@@ -207,7 +209,7 @@ _RIGHTED: list[Path] = []
 
 
 def _make_checksums_right(rng: Random, path: Path) -> None:
-    """Mutates a segment behind its frames' checksums: the readers see what no disk makes, but a faulty writer may."""
+    """Mutates a segment and recomputes its frame checksums, to simulate a faulty writer rather than a faulty disk."""
     segment = rng.choice([file for _, file in list_segments(path)] or [None])
     if segment is None:
         return
@@ -230,7 +232,7 @@ def _make_checksums_right(rng: Random, path: Path) -> None:
 
 
 def records_and_frames(rng: Random) -> None:
-    """The readers of single records and frames take any buffer and any place in it."""
+    """The readers of single records and frames handle any buffer and any offset."""
     kinds = [rng.choice((0, 1, 2, 255)) for _ in range(3)]
     wire = b"".join(record.encode(kind, rng.randrange(9), some_bytes(rng), some_bytes(rng)) for kind in kinds)
     data = mutate(rng, wire, (b"RKVB", b"RKVS"))
@@ -250,7 +252,7 @@ def records_and_frames(rng: Random) -> None:
 
 
 def identities(rng: Random) -> None:
-    """An identity file that does not check is as good as none."""
+    """An identity file with a bad checksum is treated as missing."""
     path = _directory()
     try:
         Identity(path).meet(0, "n2", "life")

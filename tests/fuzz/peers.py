@@ -67,7 +67,7 @@ TOPOLOGY = Topology.build([Node(f"n{n}", "127.0.0.1", n, 10 + n, 20 + n) for n i
 
 
 class Wire:
-    """Stands for a transport: keeps nothing but whether it was closed."""
+    """A stub transport that records only whether it was closed."""
 
     def __init__(self) -> None:
         self.closed = False
@@ -131,7 +131,7 @@ def receive(link: Link, wire: Wire, chunks: list[bytes]) -> None:
 
 
 def before_the_handshake(rng: Random) -> None:
-    """Whoever does not know the secret gets at most a nonce and a proof, whatever he sends, and never delivers."""
+    """A peer without the secret receives at most a nonce and a proof, and none of its input is delivered."""
     peers, wire = links(), Wire()
     peers.deliver = lambda peer, message: (_ for _ in ()).throw(AssertionError("a stranger was heard"))  # type: ignore[assignment]
     link = Link(peers, rng.choice((None, "n2")))
@@ -143,7 +143,7 @@ def before_the_handshake(rng: Random) -> None:
 
 
 def the_handshake(rng: Random) -> None:
-    """A bent handshake ends in a `HandshakeError` or waits for more; only an unbent one ends in trust."""
+    """A mutated handshake raises `HandshakeError` or waits for more input. Only an intact one authenticates."""
     dialer, acceptor = Handshake(SECRET, dialer=True), Handshake(SECRET, dialer=False)
     bent = rng.randrange(3)
     steps = [(acceptor, dialer), (dialer, acceptor), (acceptor, dialer)]
@@ -154,7 +154,7 @@ def the_handshake(rng: Random) -> None:
                 data = mutate(rng, sent)
             for chunk in cut(rng, data):
                 to.feed(chunk)
-            if data[: len(sent)] != sent:  # shorter, or changed where it counts
+            if data[: len(sent)] != sent:  # truncated, or changed in a significant byte
                 assert not to.done or (bent == 1 and to is acceptor) or len(data) < len(sent)
                 assert not (to is dialer and to.done)
     except HandshakeError:
@@ -166,7 +166,7 @@ def frame(payload: bytes, flags: int = 0) -> bytes:
 
 
 def frames_after_the_handshake(rng: Random) -> None:
-    """Frames of a node that knows the secret: it is heard, or its link is broken; nothing else happens."""
+    """Frames from an authenticated peer are either delivered or close the link, with no other effect."""
     peers, wire = links(), Wire()
 
     def deliver(peer: str, message: Any) -> None:
@@ -216,7 +216,7 @@ def runs(rng: Random) -> list[Any]:
 
 
 def writes(rng: Random) -> list[Any]:
-    """What an entry has applied: puts as clients' nodes send them, and all that commands write."""
+    """Generates the writes of an entry: pre-encoded puts, and every other operation that commands produce."""
     puts = runs(rng)[0]
     whole = [(1, 0, b"a", b"1"), (1, 1 << 41, b"b", b"2" * 2000), (0, 0, b"gone", b"")]
     records = [encode_record(*each) for each in whole]
@@ -231,7 +231,7 @@ def writes(rng: Random) -> list[Any]:
 
 
 def entries(rng: Random, index: int, term: int) -> list[Any]:
-    """Entries of a leader from `index` on: plain ones, an election's, and long commands in pieces."""
+    """Generates a leader's entries from `index` on: ordinary entries, election entries and chunked large commands."""
     made: list[Any] = []
     for _ in range(rng.randrange(4)):
         kind = rng.randrange(4)
@@ -257,7 +257,7 @@ def replies(rng: Random, count: int) -> list[Any]:
 
 
 def raft_message(rng: Random, replica: Replica) -> list[Any]:
-    """What a replica in order could say to this one now, of any kind."""
+    """Generates a Raft message of any kind that a correct replica could send to this one now."""
     group = replica.group
     term = group.term + rng.choice((0, 0, 0, 1, 1, 2, 100))
     log = group.log
@@ -299,7 +299,7 @@ def raft_message(rng: Random, replica: Replica) -> list[Any]:
 
 
 def proposers_message(rng: Random, replica: Replica, requests: list[int]) -> list[Any]:
-    """What another node's proposer could say now, of any kind."""
+    """Generates a message of any kind that another node's shard handle could send now."""
     term = rng.choice((-1, replica.group.term))
     request = rng.choice(requests or [1])
     outcome: Any = rng.choice(
@@ -346,7 +346,7 @@ class Waiter(Caller):
 
 
 class AtOnce:
-    """Stands for the worker thread."""
+    """A synchronous stand-in for the worker thread."""
 
     def submit(self, job: Any, done: Any) -> Any:
         try:
@@ -359,7 +359,7 @@ class AtOnce:
 
 
 class Listener:
-    """A connection, as far as messages are concerned."""
+    """A stub connection that only receives messages."""
 
     closing = False
 
@@ -368,7 +368,7 @@ class Listener:
 
 
 class Talk:
-    """What a node's server has to do with other nodes, with one client that listens to all and caches all."""
+    """The peer-facing parts of a node's server, with one client that subscribes to and tracks everything."""
 
     def __init__(self, replica: Replica, send: Any) -> None:
         peers: Any = SimpleNamespace(links=dict.fromkeys(PEERS), send=send, waiting_bytes=lambda _: 0)
@@ -396,7 +396,7 @@ class Talk:
 
 
 def news_message(rng: Random) -> list[Any]:
-    """What another node's server could say, of any kind."""
+    """Generates a message of any kind that another node's server could send."""
     key, mark = some_bytes(rng, 9), rng.choice((b"", b"mark"))
     return rng.choice(
         (
@@ -412,7 +412,7 @@ def news_message(rng: Random) -> list[Any]:
 
 
 class FuzzedNode:
-    """A replica with all that belongs to it, and the checks of messages that `respkv.node.node` makes."""
+    """A replica with its components, and the message validation that `respkv.node.node` performs."""
 
     def __init__(self, path: Path, voter_status: VoterStatus) -> None:
         self.journal = Journal.open(path / "journal", [0], segment_bytes=1 << 16)
@@ -445,7 +445,7 @@ class FuzzedNode:
             self.replica.link_up(peer)
 
     def _send(self, peer: str, sent: Any) -> bool:
-        encode(tuple(sent))  # all that leaves can travel
+        encode(tuple(sent))  # every outgoing message must be encodable
         self.sent.append(sent)
         return True
 
@@ -497,7 +497,7 @@ def _fatal(error: BaseException) -> None:
 
 
 class Time:
-    """The clock of elections and leases, which moves when it is told to."""
+    """A manually advanced clock for elections and leases."""
 
     def __init__(self) -> None:
         self.at = 1000.0
@@ -512,8 +512,11 @@ class Time:
 
 
 def messages_of_a_peer(rng: Random) -> None:
-    """A conversation in which every other message is bad: it is refused as a `BadMessage` before anything changes,
-    or is harmless; what is sent can travel, nobody is answered twice, and the replica goes on."""
+    """Feeds a replica a sequence in which every other message is malformed.
+
+    Each is either rejected as a `BadMessage` before any state changes, or is harmless. Outgoing messages must be
+    encodable, no client is answered twice, and the replica keeps working.
+    """
     path = Path(tempfile.mkdtemp(prefix="respkv-fuzz-", dir="/dev/shm" if Path("/dev/shm").is_dir() else None))
     with Time() as time:
         node = FuzzedNode(path, rng.choice((VoterStatus.VOTER, VoterStatus.VOTER, *VoterStatus)))
@@ -523,7 +526,7 @@ def messages_of_a_peer(rng: Random) -> None:
             assert group.log.base_index <= max(1, group.applied) <= group.commit <= group.log.last_index
             assert [e[1] for e in group.log] == list(range(group.log[0][1], group.log[-1][1] + 1))
         except LogDivergence:
-            pass  # a peer that contradicts what is applied: the one thing that may stop a node
+            pass  # a peer contradicts applied state, the only input that may stop a node
         finally:
             node.close()
             shutil.rmtree(path)
@@ -533,7 +536,7 @@ def _elect(node: FuzzedNode, time: Time) -> None:
     """Makes the replica the leader of its shard, if it may vote."""
     group = node.replica.group
     time.at += 5.0
-    node.replica.tick()  # a process that stood still waits a little before it stands for election
+    node.replica.tick()  # a process that was paused waits briefly before it campaigns
     for _ in range(40):
         time.at += 0.1
         node.replica.tick()
@@ -567,7 +570,7 @@ def _converse(rng: Random, node: FuzzedNode, time: Time) -> None:
             fair = news_message(rng) if kind else proposers_message(rng, node.replica, node.requests())
         said = decode(encode(bend(rng, fair) if rng.randrange(2) else fair))
         if not said or type(said) is not list or type(said[0]) is not int or len(said) < 2 or said[1] != 0:
-            continue  # for the link and the node: see `frames_after_the_handshake`
+            continue  # handled by the link and the node; see `frames_after_the_handshake`
         before = (group.term, group.commit, group.log.last_index)
         try:
             node.deliver(rng.choice(PEERS), said)

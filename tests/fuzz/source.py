@@ -11,12 +11,12 @@ from random import Random
 from typing import Any
 
 NUMBERS = (0, 1, 2, 3, 127, 128, 255, 256, 16383, 16384, 65535, 65536, 2**31 - 1, 2**31, 2**32, 2**53, 2**61)
-HUGE = (2**62 - 1, 2**62, 2**63 - 1, 2**63, 2**64 - 1, -1, -2, -(2**31), -(2**63))  # what MessagePack can carry
+HUGE = (2**62 - 1, 2**62, 2**63 - 1, 2**63, 2**64 - 1, -1, -2, -(2**31), -(2**63))  # limits of MessagePack integers
 FLOATS = (0.0, -0.0, 1.5, -1.0, 1e11, 1e13, 1e308, float("inf"), float("-inf"), float("nan"))
 
 
 class ByteRandom(Random):
-    """Draws from given bytes, then zeros."""
+    """A `Random` that draws from the given bytes, and then from zeros."""
 
     def __init__(self, data: bytes) -> None:
         super().__init__(0)
@@ -36,7 +36,7 @@ def some_bytes(rng: Random, count_max: int = 40) -> bytes:
 
 
 def anything(rng: Random, depth: int = 3) -> Any:
-    """Any value that MessagePack knows (replies among them are made by who needs them)."""
+    """Generates an arbitrary MessagePack value. Callers that need replies generate those themselves."""
     kind = rng.randrange(9 if depth else 6)
     if kind == 0:
         return rng.choice(NUMBERS + HUGE)
@@ -56,7 +56,7 @@ def anything(rng: Random, depth: int = 3) -> Any:
 
 
 def bend(rng: Random, value: Any) -> Any:
-    """`value` (of lists, numbers and bytes) with one thing in it changed, somewhere."""
+    """Returns `value` (nested lists, numbers and bytes) with one random element changed."""
     if isinstance(value, list | tuple) and value and rng.randrange(8):
         items = list(value)
         place = rng.randrange(len(items))
@@ -79,7 +79,7 @@ def bend(rng: Random, value: Any) -> Any:
 
 
 def mutate(rng: Random, data: bytes, words: tuple[bytes, ...] = ()) -> bytes:
-    """`data` after one to four small accidents."""
+    """Returns `data` with one to four small mutations."""
     changed = bytearray(data)
     for _ in range(rng.randrange(1, 5)):
         size = len(changed)
@@ -107,7 +107,7 @@ def mutate(rng: Random, data: bytes, words: tuple[bytes, ...] = ()) -> bytes:
 
 
 def cut(rng: Random, data: bytes) -> list[bytes]:
-    """`data` in pieces."""
+    """Splits `data` into random chunks."""
     if rng.randrange(6) == 0:
         return [data[at : at + 1] for at in range(len(data))]
     places = sorted({0, len(data), *(rng.randrange(len(data) + 1) for _ in range(rng.randrange(6)))})

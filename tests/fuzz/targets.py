@@ -34,7 +34,7 @@ TARGETS: Final[dict[str, Target]] = {
     )
 }
 
-# Cases of each in `make test`: one to four seconds of CPU for a target.
+# Number of cases per target in the test suite: one to four seconds of CPU each.
 CASES: Final = {
     "messages_of_a_peer": 150,
     "data_files": 250,
@@ -44,5 +44,5 @@ CASES: Final = {
     "replication_streams": 250,
 }
 CASES_OTHERWISE: Final = 600
-MEMORY_BYTES_MAX: Final = 24 << 20  # one case, on top of what the process had
+MEMORY_BYTES_MAX: Final = 24 << 20  # per case, above the process's baseline
 HANG_S: Final = 60

@@ -31,7 +31,7 @@ def test_every_input_is_accepted_or_cleanly_rejected(name: str) -> None:
 @pytest.mark.parametrize("name", TARGETS)
 def test_every_input_uses_bounded_memory(name: str) -> None:
     target = TARGETS[name]
-    target(Random(0))  # what is made once
+    target(Random(0))  # warms up one-time allocations
     tracemalloc.start()
     try:
         for seed in range(20):

@@ -31,13 +31,13 @@ def steps(step: Callable[[int], Coroutine[Any, Any, object]]) -> Step:
 
 
 def tell(text: str) -> None:
-    """One line, in one piece."""
+    """Prints one line with a single write."""
     sys.stdout.write(text.replace("\n", " ") + "\n")
     sys.stdout.flush()
 
 
 def supervise(work: Callable[[], Awaitable[Any]]) -> None:
-    """Starts a worker again when it has ended, as a service manager does."""
+    """Restarts a worker whenever it exits, like a service manager."""
 
     async def run() -> None:
         while True:
@@ -146,7 +146,7 @@ def rq(port: int) -> Step:
         death_penalty_class = TimerDeathPenalty
 
         def _install_signal_handlers(self) -> None:
-            """Not in a thread."""
+            """Does nothing, because signal handlers cannot be installed in a thread."""
 
     queue = Queue(connection=Redis(port=port))
 
@@ -308,7 +308,7 @@ def redis_py(port: int) -> Step:
 
 
 def redis_py_cluster(port: int) -> Step:
-    """`port`: of a cluster view. It learns the other nodes from that."""
+    """Connects to the cluster view at `port`, from which the client discovers the other nodes."""
     from redis.cluster import RedisCluster
 
     client = RedisCluster("127.0.0.1", port)
@@ -363,7 +363,7 @@ def limits(port: int) -> Step:
     return step
 
 
-# --- Python's types, kept in Redis
+# --- Python data structures backed by Redis
 
 
 def pottery(port: int) -> Step:

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.timeout(600)
 
 HERE = Path(__file__).parent
 AWAY_S = 1.0
-GOES_ON_S = 120.0  # some wait in vain for a result first
+GOES_ON_S = 120.0  # some libraries first time out waiting for a result
 JOBS = 3
 
 PROGRAMS = {
@@ -43,13 +43,13 @@ OF_CLUSTERS = "cluster"
 
 AT_FAILOVER = {
     "arq": "AssertionError: it was not queued",  # for the same reason as pottery
-    "cashews": "CacheBackendInteractionError",  # it waits a second for a reply, which an election may exceed
-    "pottery": "WatchError",  # a new leader refuses EXEC behind the WATCH of an earlier one
+    "cashews": "CacheBackendInteractionError",  # its one-second reply timeout can be shorter than an election
+    "pottery": "WatchError",  # a new leader aborts an EXEC whose WATCH went to an earlier leader
 }
 
 
 class Library:
-    """One at work. `errors` counts what it has raised since the last look."""
+    """One running library. `errors` counts the errors it has raised since the last poll."""
 
     def __init__(self, command: list[str], log: Path) -> None:
         self.done = 0
@@ -86,7 +86,7 @@ def working(program: str, port: int, logs: Path, *, cluster_view: bool = False) 
 
 
 def go_on(libraries: Libraries) -> dict[str, dict[str, int]]:
-    """Waits until each has done a few jobs more. Returns the errors since the last time."""
+    """Waits until each library has completed a few more jobs. Returns the errors since the previous call."""
     wanted = {name: library.done + JOBS for name, library in libraries.items()}
 
     def stuck() -> dict[str, Counter[str]]:
@@ -131,7 +131,7 @@ def test_libraries_keep_working_while_nodes_are_killed(tmp_path: Path, program: 
 
 @contextmanager
 def balancer(cluster: TestCluster, directory: Path) -> Iterator[int]:
-    """HAProxy in front of the nodes, as conf/haproxy.cfg has it; yields its port."""
+    """Runs HAProxy in front of the nodes with conf/haproxy.cfg, and yields its port."""
     if shutil.which("haproxy") is None:
         pytest.skip("haproxy is missing")
     text, port = (HERE.parents[1] / "conf/haproxy.cfg").read_text(), free_ports(1)
@@ -172,5 +172,5 @@ def test_cluster_view_clients_fail_over_to_other_nodes(tmp_path: Path, program: 
         go_on(libraries)
         for node in cluster.nodes:
             node.kill()
-            assert not go_on(libraries), f"while {node.name} was away"
+            assert not go_on(libraries), f"while {node.name} was down"
             cluster.start()

@@ -32,7 +32,7 @@ from respkv.storage.columns import SIZE_MASK
 State = dict[bytes, Record]
 Shape = dict[bytes, list[int]]
 SEGMENT_BYTES = 2048
-CACHE_BYTES = 3 * 4096  # a third for the tail: a page, of two data files
+CACHE_BYTES = 3 * 4096  # a third goes to the tail cache: one page, which covers two data files
 LAYOUT: dict[str, Any] = {"buckets": 7, "groups": [range(3), range(3, 7)]}
 
 
@@ -41,7 +41,7 @@ LONG_BYTES = 30
 
 @pytest.fixture(autouse=True, scope="module")
 def small_constants() -> Iterator[None]:
-    """So that deltas are joined, strings written whole, and file numbers used again within a few steps."""
+    """Shrinks limits so that deltas are joined, strings rewritten and file numbers reused within a few steps."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(reading, "LONG_BYTES", LONG_BYTES)
         patch.setattr(batch, "DELTAS_MAX", 2)
@@ -53,11 +53,11 @@ def small_constants() -> Iterator[None]:
 
 
 class PowerCutError(Exception):
-    """The machine is off."""
+    """Simulated power loss."""
 
 
 class CrashFile:
-    """One file: what is on the disk for sure, and what is on its way: writes (at, data), truncations (size, None)."""
+    """One file's durable content and its pending changes: writes as (at, data), truncations as (size, None)."""
 
     def __init__(self, content: bytes = b"") -> None:
         self.durable = content
@@ -72,7 +72,7 @@ class CrashFile:
                 del content[at:]
                 content.extend(bytes(at - len(content)))
             else:
-                start, stop = torn(len(data))  # what is not written stays as it was
+                start, stop = torn(len(data))  # unwritten bytes keep their old content
                 at, data = at + start, data[start:stop]
                 content.extend(bytes(max(0, at + len(data) - len(content))))
                 content[at : at + len(data)] = data
@@ -86,16 +86,16 @@ class CrashDisk(Disk):
         self.durable_names: dict[str, CrashFile] = {}
         self.name_changes: list[tuple[str, str, CrashFile | None]] = []  # (from, to, file); to is "" when removed
         self.open_files: dict[int, CrashFile] = {}
-        self.calls_left = -1  # the power goes after so many calls; never when negative
+        self.calls_left = -1  # power is lost after this many calls; never if negative
         self.calls = 0
-        self.failing_sync = -1  # this sync fails, counted from 0
+        self.failing_sync = -1  # index of the sync that fails, from 0
         self.syncs = 0
         for path in sorted(root.rglob("*")):
             if path.is_file() and path.name != "lock":
                 self.adopt(path)
 
     def adopt(self, path: Path) -> None:
-        """Takes a file that is on the disk for sure."""
+        """Registers an existing file as durable."""
         self.files[self._name(path)] = self.durable_names[self._name(path)] = CrashFile(path.read_bytes())
 
     def _name(self, path: Path) -> str:
@@ -168,7 +168,7 @@ class CrashDisk(Disk):
         super().close(fd)
 
     def power_cut(self, rng: random.Random, target: Path) -> None:
-        """Writes what is on the disk after a power cut at this moment to `target`."""
+        """Writes to `target` what the disk would hold after a power loss at this moment."""
         mode = rng.choice(["nothing more", "everything", "some"])
         share = {"nothing more": 0.0, "everything": 1.0, "some": rng.random()}[mode]
         changes = round(len(self.name_changes) * share)
@@ -189,7 +189,7 @@ def _whole(size: int) -> tuple[int, int]:
 
 
 def _torn(size: int, rng: random.Random) -> tuple[int, int]:
-    """Which part of a write arrives."""
+    """Chooses the part of a write that reaches the disk."""
     cut = rng.randint(0, size)
     return rng.choice([(0, size), (0, size), (0, cut), (cut, size)])
 
@@ -220,23 +220,23 @@ def contents(cask: Bitcask) -> State:
 
 
 def shape(cask: Bitcask) -> Shape:
-    """The sizes of all records that each key has in use."""
+    """Returns the sizes of the live records of each key."""
     return {key: [link & SIZE_MASK for link in chain.links(cask.buckets[cask.bucket_of(key)][key])] for key in cask}
 
 
 def abandon(cask: Bitcask | None) -> None:
-    """As if the process had ended."""
+    """Drops the store without closing it, as a process exit would."""
     if cask is not None and not cask.closed:
         for file in cask.files:
             file.close()
         os.close(cask._lock_fd)
 
 
-# ---------------------------------------------------------------------- the power goes at every call of a fixed story
+# --- power loss at every call of a fixed scenario
 
 
 class Story:
-    """Writes, roll-overs, seals, merges, a clear and an installation, noting what must hold after a power cut."""
+    """A scenario of writes, rollovers, seals, merges, a clear and an install, and the states valid after power loss."""
 
     def __init__(self, root: Path, disk: CrashDisk) -> None:
         self.path = root / "log"
@@ -316,7 +316,7 @@ class Story:
 
 
 def _survives(image: Path, story: Story, rng: random.Random) -> None:
-    """The directory opens, even if the power goes again meanwhile, to a state that was, and works."""
+    """Asserts that the directory opens to an earlier state and works, even after another power loss during recovery."""
     for _ in range(2):
         disk = CrashDisk(image)
         disk.calls_left = rng.randint(0, 6)
@@ -344,7 +344,7 @@ def _begin(tmp_path: Path, name: str) -> Story:
 
 
 def _cut_the_power(story: Story, rng: random.Random, tmp_path: Path) -> None:
-    """The process has ended; what is then left of the log is as good as the story wants."""
+    """Simulates power loss after the process has ended, and checks the surviving log against the scenario."""
     abandon(story.cask)
     image = tmp_path / "image"
     story.disk.power_cut(rng, image)
@@ -390,11 +390,12 @@ def test_writes_dropped_by_a_failed_sync_are_durable_after_reopening(tmp_path: P
         _cut_the_power(story, rng, tmp_path)
 
 
-# ---------------------------------------------------------------------- any story
+# --- random scenarios
 
 
 SHORT = [b"", b"a", b"b", b"key:1", b"key:2", b"key:3", b"long" * 20]
-KEYS = st.sampled_from([*SHORT, b"k" * 4074, b"k" * 4075])  # from the latter two on a location does not tell the size
+# From about this key size on, a location does not encode the record size.
+KEYS = st.sampled_from([*SHORT, b"k" * 4074, b"k" * 4075])
 VALUES = st.one_of(st.binary(max_size=40), st.integers(0, 5000).map(lambda size: b"v" * size))
 EXPIRIES = st.sampled_from([0, 0, 0, 1, 1 << 40, delta_format.EXPIRY_MAX, delta_format.EXPIRY_MAX + 1, (1 << 63) - 1])
 Change = tuple[list[tuple[float, bytes]], int]
@@ -402,7 +403,7 @@ CHANGES = st.tuples(st.lists(st.tuples(st.floats(0, 1.5), st.binary(max_size=20)
 
 
 class BitcaskMachine(RuleBasedStateMachine):
-    """Any order of commits, slices of maintenance, power cuts, reopenings and snapshots."""
+    """Runs any sequence of commits, maintenance slices, power losses, reopens and snapshots."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -494,7 +495,7 @@ class BitcaskMachine(RuleBasedStateMachine):
         return [key for key, one in self.model.items() if one.type == 1 and len(one.value) >= LONG_BYTES]
 
     def _change(self, batch: Batch, key: bytes, pieces: list[tuple[float, bytes]], expire_ms: int) -> None:
-        """`pieces` have their places as a share of the string."""
+        """Partially updates a value. The offsets in `pieces` are fractions of its length."""
         state = batch.changes.get(key)
         patch = state if isinstance(state, Patch) else batch.patch(key)
         value = bytearray(self.model[key].value)

@@ -32,7 +32,7 @@ KINDS = {b"h": HashValue, b"l": ListValue, b"s": SetValue, b"z": SortedSetValue}
 
 
 class World:
-    """A `Db`, and what it should hold. `key` begins with a letter for its type."""
+    """A `Db` and its model. The first letter of each key gives its type."""
 
     def __init__(self, path: Path, rng: random.Random) -> None:
         self.path = path
@@ -50,7 +50,7 @@ class World:
 
     @contextmanager
     def run(self) -> Iterator[None]:
-        """One in ten comes to nothing."""
+        """Opens a transaction. One in ten is discarded."""
         before = {key: value.copy() for key, value in self.model.items()}
         self.db.begin()
         yield
@@ -143,7 +143,7 @@ class World:
                 assert value.position(order[at]) == at
 
     def sweep(self) -> None:
-        """Removes what is left of collections that are gone."""
+        """Removes the leftover parts of deleted collections."""
         for found in Orphans(self.db.engine, set()).find():
             self.db.begin()
             remove_orphans(self.db, found)
@@ -152,7 +152,7 @@ class World:
             self.db.append(self.index, 1, self.db.now_ms, changes.batch.columns(), changes)
 
     def count_parts(self) -> int:
-        """How many records there should be beside those of the keys."""
+        """Returns the expected number of records in addition to those of the keys."""
         count = 0
         for root in map(self.db.pages.applied, self.model):
             if isinstance(root, Root):
@@ -200,7 +200,7 @@ def test_collections_match_the_model(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 def test_part_numbers_are_never_reused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A part deep in the tree is cut while as many items come as go: then the root has nothing else to tell."""
+    """A part deep in the tree splits while the item count stays the same, so nothing else in the root changes."""
     monkeypatch.setattr(pages, "PAGE_ITEMS_MAX", 4)
     monkeypatch.setattr(memory, "_ROOT_BYTES_MAX", 600)
     world = World(tmp_path, random.Random(1))

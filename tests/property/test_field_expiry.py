@@ -41,7 +41,7 @@ class World:
 
     @contextmanager
     def run(self) -> Iterator[None]:
-        """One in ten comes to nothing."""
+        """Opens a transaction. One in ten is discarded."""
         self.forget_expired()
         before = {key: dict(fields) for key, fields in self.model.items()}
         self.db.now_ms = self.now_ms
@@ -102,7 +102,7 @@ class World:
             self.model[other] = dict(self.model[key])
 
     def ring(self) -> None:
-        """What the leader does about ten times per second."""
+        """Runs active field expiry, as the leader does about ten times per second."""
         due = self.db.deadlines.due(self.now_ms, 100)
         if due:
             with self.run():
@@ -122,7 +122,7 @@ class World:
                 assert dict(value.expiries()) == {name: at_ms for name, (_, at_ms) in expected.items() if at_ms}
 
     def check_single_fields(self) -> None:
-        """They can be read while others wait to be removed."""
+        """Checks that live fields are readable while expired ones await removal."""
         for key, fields in self.model.items():
             value = self.db.collection(HashValue, key, whole=False)
             assert value is not None

@@ -26,7 +26,7 @@ def seen(shard_log: ShardLog) -> Model:
 
 
 class FullDisk(VolatileDisk):
-    """Has no room for a file `full` times."""
+    """A disk on which creating a file fails `full` times for lack of space."""
 
     full = 0
 
@@ -38,8 +38,11 @@ class FullDisk(VolatileDisk):
 
 
 class JournalMachine(RuleBasedStateMachine):
-    """`turns` holds what the logs were after each flush, by frame; a crash leaves one of those not older than the
-    newest synced."""
+    """Checks a journal against a model.
+
+    `turns` holds the logs after each flush, by frame. A crash must leave one of them that is no older than the last
+    sync.
+    """
 
     @initialize()
     def begin(self) -> None:
@@ -116,8 +119,11 @@ class JournalMachine(RuleBasedStateMachine):
             self.under_way.append((self.journal.ask_sync(), self.journal.sequence))
 
     def _only_checkpoint(self) -> dict[int, Model]:
-        """What a crash leaves if of a roll-over only the checkpoint arrives: the newest bases, terms and votes, which
-        are true without the records behind it (the state machine has what is below a base)."""
+        """Returns the state after a crash in which only the checkpoint of a rollover reached the disk.
+
+        That is the newest bases, terms and votes. They are valid without the records that follow, because the state
+        machine holds everything below a base.
+        """
         left = {}
         for shard, (term, vote, log) in self._model().items():
             old = self.turns[-1][1][shard][2]
@@ -128,7 +134,7 @@ class JournalMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.under_way)
     @rule(whole=st.booleans())
     def sync(self, whole: bool) -> None:
-        """The newest request (or the oldest, with newer ones to come) is carried out."""
+        """Completes the newest sync request, or only the oldest while newer ones stay pending."""
         descriptors, sequence = self.under_way.pop(-1 if whole else 0)
         self.under_way = [request for request in self.under_way if request[1] > sequence]
         for descriptor in descriptors:
@@ -144,7 +150,7 @@ class JournalMachine(RuleBasedStateMachine):
 
     @rule(seed=st.integers(0, 1 << 20), full=st.booleans())
     def crash(self, seed: int, full: bool) -> None:
-        """`full`: the next start finds no room for a fresh segment."""
+        """Crashes and reopens the journal. With `full`, there is no space for a new segment at startup."""
         self.disk.crash(Random(seed))
         self.journal._failed = True
         self.journal.close()

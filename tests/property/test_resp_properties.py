@@ -106,7 +106,7 @@ def test_garbage_never_buffers_more_than_the_limits(
             commands = parser.feed(chunk)
             assert all(len(c) <= 5 or b"\n" not in c for c in commands)
             assert parser.pending_bytes <= before + len(chunk)
-            # A line without an end may grow to its own limit; a command of arguments may not.
+            # An unterminated line may grow to the line limit; a multibulk command may not.
             assert parser.pending_bytes <= 64 * 1024
     except ProtocolError:
         pass
@@ -139,7 +139,7 @@ def as_resp2(reply: Any) -> Any:
 
 
 def read(wire: bytes) -> Any:
-    """The one reply in `wire`; wrapped in an array, as a lone false looks to hiredis like "no more"."""
+    """Parses the single reply in `wire`. It is wrapped in an array, because hiredis also uses False for "need more"."""
     reader = hiredis.Reader()
     reader.feed(b"*1\r\n" + wire)
     (reply,) = reader.gets()

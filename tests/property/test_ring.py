@@ -46,7 +46,7 @@ def test_the_token_count_stays_small() -> None:
 
 
 def test_the_token_map_never_changes() -> None:
-    """Data on disk was placed by these tokens: an algorithm that gives others would lose it."""
+    """Stored data was placed by these tokens, so an algorithm that produced different ones would lose it."""
     assert ring.tokens(5) == RING_OF_5
     assert hashlib.sha256(repr(ring.tokens(64)).encode()).hexdigest()[:16] == "73746dceb8ccfc9b"
 
@@ -69,7 +69,7 @@ def test_a_slot_belongs_to_the_next_token_clockwise(tokens: list[list[int]]) -> 
 
 @given(st.lists(st.sets(st.integers(0, SLOTS - 1), min_size=1, max_size=4), min_size=1, max_size=12))
 def test_a_shard_can_join_any_ring(sets: list[set[int]]) -> None:
-    """Also one that lost shards and is uneven: only slots to the new shard move, and it gets its part."""
+    """This includes an uneven ring that lost shards. Slots move only to the new shard, which gets its share."""
     seen: set[int] = set()
     old: list[tuple[int, ...]] = []
     for own in sets:

@@ -105,8 +105,8 @@ def test_a_key_present_throughout_the_scan_is_returned(
                 elif what in ("set", "del"):
                     cluster.write(b"other:%d" % number, b"z" if what == "set" else None)
             turn += 1
-            assert turn <= count + 41 + SHARDS, "SCAN comes to an end"
+            assert turn <= count + 41 + SHARDS, "SCAN must terminate"
         cluster.close()
     stayed = [key for key in found if key.startswith(b"stay:")]
-    assert sorted(stayed) == sorted(staying), "each exactly once"
+    assert sorted(stayed) == sorted(staying), "each key must be returned exactly once"
     assert not match or stayed == found

@@ -22,7 +22,7 @@ def entry_id(number: int) -> bytes:
 
 
 class World:
-    """`entries`: fields by id. `pending`: consumer by id."""
+    """A stream and its model: `entries` maps ids to fields, and `pending` maps ids to consumers."""
 
     def __init__(self, path: Path, rng: random.Random) -> None:
         self.path, self.rng = path, rng

@@ -24,7 +24,7 @@ Held = dict[bytes, tuple[bytes, int]]
 
 
 class Strings:
-    """A leader and a follower. `truth` is what everybody sees, `seen` what the run sees that is open."""
+    """A leader and a follower. `truth` models the applied state, and `seen` the view of the open transaction."""
 
     def __init__(self, directory: Path, rng: Random) -> None:
         self.directory = directory
@@ -41,7 +41,7 @@ class Strings:
         return db
 
     def turn(self) -> None:
-        """One run, most of them short, and what may happen between two."""
+        """Runs one transaction, usually a short one, and then random events between transactions."""
         self.leader.begin()
         self.seen = self.truth.copy()
         for _ in range(self.rng.choice((1, 1, 2, 6))):
@@ -99,7 +99,7 @@ class Strings:
             self.leader.flush_all()
             self.seen.clear()
 
-    # -- between runs
+    # -- between transactions
 
     def pass_time(self) -> None:
         self.now_ms += 60
@@ -123,13 +123,13 @@ class Strings:
             start = self.rng.randrange(len(value) + 1)
             assert db.string_part(key, start, start + 500) == value[start : start + 500]
             assert (db.string_length(key), db.expire_at_ms(key)) == (len(value) if key in truth else None, expire_ms)
-            if self.rng.randrange(4) == 0:  # else what was changed need not be whole in memory
+            if self.rng.randrange(4) == 0:  # otherwise a changed value need not be fully in memory
                 assert db.string(key) == (value if key in truth else None)
 
 
 @pytest.mark.parametrize("seed", range(8))
 def test_strings_match_a_plain_bytes_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
-    monkeypatch.setattr(batch, "DELTAS_MAX", 6)  # so that few changes come to all that there is
+    monkeypatch.setattr(batch, "DELTAS_MAX", 6)  # so that a few changes reach every code path
     monkeypatch.setattr(batch, "DELTA_COST", 50)
     strings = Strings(tmp_path, Random(seed))
     for _ in range(150):

@@ -91,7 +91,7 @@ def fill(version: Version, node: NodeProcess, data: Path, *, lose_power: bool = 
 
 
 def take_back(data: Path) -> None:
-    """Puts the shards back to what they were in the middle."""
+    """Rolls the shards back to their state in the middle of the workload."""
     for synced in data.glob("synced.*"):
         shard = data / synced.name.removeprefix("synced.")
         shutil.rmtree(shard)
@@ -99,7 +99,7 @@ def take_back(data: Path) -> None:
 
 
 def settings(program: Program) -> str:
-    """Every line of its conf/respkv.toml that sets an option, in force."""
+    """Returns every option line of the version's conf/respkv.toml, uncommented."""
     lines = (program.root / "conf" / "respkv.toml").read_text().splitlines()
     return "\n".join(line[2:] for line in lines if re.match(r"# ([a-z-]+ = |\[\w+\])", line)) + "\n"
 

@@ -39,11 +39,11 @@ for name in sys.argv[2:] or module.__all__:
 print(json.dumps(found))
 """
 
-OF_WHAT_HAPPENED = {"Commandstats", "Errorstats", "Latencystats"}  # sections of INFO whose fields are names of commands
+OF_WHAT_HAPPENED = {"Commandstats", "Errorstats", "Latencystats"}  # INFO sections whose fields depend on past activity
 
 
 def interface(program: Program, directory: Path) -> dict[str, Any]:
-    """All that `program` offers, by kind and name. `directory` must be there and empty."""
+    """Returns the interface of `program` by kind and name. `directory` must exist and be empty."""
     metrics_port = free_ports(1)
     with single(directory / "data", program, CLUSTER_SHARDS="3", METRICS_PORT=str(metrics_port)) as node:
         node.call("SET", "key", "value")
@@ -68,7 +68,7 @@ def flags(program: Program) -> dict[str, list[str]]:
 
 
 def ports(program: Program, node: NodeProcess, directory: Path) -> dict[str, Any]:
-    """The first port of `respkv server` and of each node of `respkv cluster`, and how far the others are from it."""
+    """Returns the first port of `respkv server` and of each `respkv cluster` node, and the other ports' offsets."""
     program.python("-m", "respkv", "cluster", str(directory), "--init-only")
     nodes = tomllib.loads((directory / "node-1" / "respkv.toml").read_text())["cluster"]["nodes"]
     default = re.search(r"--port .*?\[default: (\d+)", program.python("-m", "respkv", "server", "--help"))
@@ -88,14 +88,14 @@ def pairs(reply: list[bytes]) -> dict[str, str]:
 
 
 def arities(rows: list[Any]) -> Iterator[tuple[str, int]]:
-    """Of commands and, as `client|list`, their subcommands."""
+    """Yields the name and arity of each command, and of each subcommand as in `client|list`."""
     for row in sorted(rows):
         yield row[0].decode(), row[1]
         yield from arities(row[9])
 
 
 def info(node: NodeProcess) -> dict[str, list[str]]:
-    """The fields of each section, and as `db0.keys` those within a field."""
+    """Returns the INFO fields of each section, with nested fields named as in `db0.keys`."""
     found = {}
     for part in node.call("INFO", "everything").decode().split("\r\n\r\n"):
         title, *lines = part.strip().split("\r\n")
@@ -115,7 +115,7 @@ def metrics(port: int) -> list[str]:
 
 
 def missing(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
-    """What `old` offered and `new` does not, or not in the same way."""
+    """Lists the parts of the `old` interface that `new` lacks or has changed."""
     found = [name for name, value in old["ports"].items() if new["ports"].get(name) != value]
     found += [name for name, arity in old["commands"].items() if new["commands"].get(name) != arity]
     found += old["parameters"].keys() - new["parameters"].keys()
@@ -130,7 +130,7 @@ def missing(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
 
 
 def _takes(now: list[Any] | None, before: list[Any]) -> bool:
-    """Whether every call that fitted the parameters `before` fits those of `now`."""
+    """Whether every call that was valid for the parameters `before` is valid for those of `now`."""
     if now is None:
         return False
     known = {name: (kind, must) for name, kind, must in now}

@@ -18,7 +18,7 @@ import redis
 from tests.support.cluster import POLL_S, START_S, NodeProcess, wait_until
 
 LIBRARY = "#!lua name=load\nredis.register_function('push', function(k, a) return redis.call('RPUSH', k[1], a[1]) end)"
-PAUSE_S = 0.005  # between writes, to leave processor time for the nodes that start
+PAUSE_S = 0.005  # between writes, to leave CPU time for starting nodes
 
 
 def _transaction(client: redis.Redis, key: str, element: int) -> None:

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.parametrize("version", VERSIONS, ids=str)
 
 
 def change(node: NodeProcess, wanted: dict[str, Any]) -> dict[str, Any]:
-    """Writes beside and over what is there; returns what must be there then."""
+    """Adds and overwrites keys, and returns the expected contents."""
     with node.client() as client:
         client.mset({"user:1": "changed", "added": "value"})
         assert client.incr("counter:1") == int(wanted["keys"]["counter:1"][0]) + 1
@@ -78,7 +78,7 @@ def without_hints(data: Path) -> None:
 
 
 def with_torn_logs(data: Path) -> None:
-    """The last bytes of the newest file of each shard never reached the disk."""
+    """Simulates that the last bytes of each shard's newest file never reached the disk."""
     for shard in data.glob("shard-*"):
         newest = max(shard.glob("*.data"))
         written = newest.read_bytes()
@@ -101,7 +101,7 @@ def test_a_read_only_directory_is_refused_and_left_unchanged(version: Version, t
     files = {path: path.read_bytes() for path in data.rglob("*") if path.is_file()}
     for path in (data, *data.rglob("*")):
         path.chmod(0o555 if path.is_dir() else 0o444)
-    # Permissions do not hold root without this.
+    # Root bypasses file permissions unless this capability is dropped.
     prefix = ["setpriv", "--bounding-set=-dac_override"] if os.geteuid() == 0 else []
     command = [*prefix, sys.executable, "-m", "respkv", "server", "--dir", str(data), "--port", str(free_ports(1))]
     done = subprocess.run(command, capture_output=True, text=True, timeout=START_S, cwd=ROOT, env=environment({}))

@@ -21,7 +21,7 @@ def test_the_released_interface_is_still_available(version: Version, tmp_path: P
 
 
 def as_text(value: Any) -> str:
-    """A value of a TOML file as a flag or a variable has it."""
+    """Formats a TOML value as a flag or environment variable."""
     if isinstance(value, list):
         return " ".join(map(as_text, value))
     return {True: "yes", False: "no"}[value] if isinstance(value, bool) else str(value)

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.parametrize("version", VERSIONS, ids=str)
 
 
 def held(directory: Path) -> dict[str, list[str | int]]:
-    """Every key with its value and expiry, as `contents.json` has them of a store."""
+    """Returns every key with its value and expiry, in the format that `contents.json` uses for a store."""
     with Bitcask(directory) as store:
         records = {key: store.get(key) for key in store}
     return {text(key): [value_text(found.value), found.expire_ms] for key, found in records.items() if found}

@@ -20,9 +20,9 @@ def test_nodes_replaced_one_by_one_lose_nothing_and_converge(version: Version, t
         with writing(nodes.nodes, 1) as writers:
             first, second, third = writers
             replace(first.node)
-            go_on([second, third])  # the first waits: it cannot be a replica beside those of the earlier version
+            go_on([second, third])  # the first writer waits: its node cannot replicate with the earlier version
             replace(second.node)
-            go_on([first, second])  # now the third does
+            go_on([first, second])  # now the third writer waits
             replace(third.node)
             nodes.wait_ready()
             go_on(writers)
@@ -33,7 +33,7 @@ def test_nodes_replaced_one_by_one_lose_nothing_and_converge(version: Version, t
 
 
 def replace(node: NodeProcess) -> None:
-    """A node of the released version goes on as one of today's."""
+    """Restarts a node of the released version with the current version."""
     assert node.stop() == 0
     TODAY.run(node)
     node.start()

@@ -45,7 +45,7 @@ class Version:
 
     @property
     def strings_only(self) -> bool:
-        """Whether it has only strings and one database, and no scripts."""
+        """Whether the version has only strings, one database and no scripts."""
         return self.commit == "e0675e3"
 
     @property
@@ -58,12 +58,12 @@ class Version:
         return found
 
     def unpack(self, name: str, directory: Path) -> Path:
-        """A copy of one of its data directories, in `directory`."""
+        """Unpacks one of the version's data directories into `directory`."""
         shutil.unpack_archive(self.folder / f"{name}.tar.xz", directory)
         return directory / name
 
     def program(self, directory: Path) -> Program:
-        """Its source from git's history, unpacked into `directory`. Skips the test where there is no such history."""
+        """Unpacks the version's source from git history into `directory`. Skips the test if the history is missing."""
         command = ["git", "-C", str(ROOT), "archive", self.commit, "respkv", "conf"]
         try:
             done = subprocess.run(command, capture_output=True)
@@ -83,18 +83,18 @@ VERSIONS = [Version(path.parent.name) for path in sorted(HERE.glob("*/contents.j
 
 @dataclass(frozen=True)
 class Program:
-    """The source of respkv that lies in `root`."""
+    """The respkv source tree in `root`."""
 
     root: Path
 
     def python(self, *arguments: str, **options: str) -> str:
-        """What today's Python prints when it runs with this source; `options` are respkv's."""
+        """Runs the current Python with this source and returns its output. `options` are respkv options."""
         done = subprocess.run(
             [sys.executable, *arguments],
             capture_output=True,
             text=True,
             cwd=self.root,
-            env=environment(options) | self.variables | {"COLUMNS": "200"},  # so that --help breaks no line
+            env=environment(options) | self.variables | {"COLUMNS": "200"},  # so that --help wraps no line
         )
         assert done.returncode == 0, f"{arguments}: {done.stderr[-3000:]}"
         return done.stdout
@@ -104,7 +104,7 @@ class Program:
         return {"PYTHONPATH": str(self.root)}
 
     def run(self, node: NodeProcess) -> None:
-        """From its next start on `node` runs this program."""
+        """Makes `node` run this program from its next start on."""
         node.prefix = [] if self == TODAY else ["env", f"--chdir={self.root}"]
         node.variables = self.variables
 
@@ -114,7 +114,9 @@ TODAY = Program(ROOT)
 
 @contextmanager
 def single(data: Path, program: Program = TODAY, **options: str) -> Iterator[NodeProcess]:
-    """A node alone with its data in `data`, and all else beside that; killed at the end if it still runs."""
+    """Runs a single node with its data in `data` and its other files next to it. Kills it at the end if still
+    running.
+    """
     (data.parent / "respkv.toml").write_text(f'dir = "{data.name}"\n')
     port = free_ports(1)
     node = NodeProcess(data.parent, "n1", port, SMALL_FILES | {"PORT": str(port)} | options)
@@ -129,7 +131,7 @@ def single(data: Path, program: Program = TODAY, **options: str) -> Iterator[Nod
 
 @contextmanager
 def cluster(directory: Path, program: Program = TODAY, *, start: bool = True, **options: str) -> Iterator[TestCluster]:
-    """The cluster of three whose files are in `directory`, on free ports: what the environment says of them counts."""
+    """Yields the three-node cluster stored in `directory`, with its ports overridden by free ones."""
     port = free_ports(3)
     nodes = ",".join(f"n{i + 1}=127.0.0.1:{port + i}" for i in range(3))
     found = TestCluster(directory, port=port, CLUSTER_NODES=nodes, **options)
@@ -149,5 +151,5 @@ def serves(node: NodeProcess) -> bool:
 
 
 def check_data(directory: Path) -> None:
-    """`respkv check` of today must find no damage."""
+    """Asserts that the current `respkv check` finds no corruption."""
     TODAY.python("-m", "respkv", "check", str(directory))

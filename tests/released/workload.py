@@ -8,9 +8,9 @@ from typing import Any
 import redis
 
 YEAR_2100_S = 4_102_444_800
-LONG = b"0123456789abcdef" * (70 << 10)  # long enough to be logged in pieces
+LONG = b"0123456789abcdef" * (70 << 10)  # large enough to be logged in chunks
 
-# Those with several keys have them in one slot.
+# Multi-key commands keep their keys in one slot.
 COMMANDS = f"""
 SET plain value
 SET expires value EXAT {YEAR_2100_S}
@@ -58,7 +58,7 @@ ACL DELUSER bob
 
 
 def begin(client: redis.Redis) -> None:
-    """Writes what `go_on` changes: in small files, so much that some are merged and others full."""
+    """Writes the data that `go_on` modifies: enough, in small files, that some are merged and others are full."""
     client.set("cleared", "value")
     client.flushall()
     client.set("cleared", "again")
@@ -90,7 +90,7 @@ def go_on(client: redis.Redis) -> None:
 
 
 def contents(client: redis.Redis) -> dict[str, Any]:
-    """Every string key with its value (the hash of a large one) and its expiry time in ms, and every user."""
+    """Returns every string key with its value (hashed if large) and expiry time in ms, and every user."""
     keys = sorted(client.scan_iter(count=1000, _type="string"))
     pipeline = client.pipeline(transaction=False)
     for key in keys:

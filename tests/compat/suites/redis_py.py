@@ -37,20 +37,20 @@ ASYNCIO_FILES = [
 ]  # fmt: skip
 PORT = 6379
 CLUSTER_PORT = 16379
-# Tests of modules and of TLS need servers of their own; those of Redis's replicas need replicas that refuse writes.
+# Module and TLS tests need their own servers. Replica tests need replicas that reject writes.
 MARKS = "not redismod and not ssl and not replica and not cp_integration and not multidb_integration and not {}"
 
 
 def run(asked: argparse.Namespace, port: int, nodes: int, log: Path) -> list[Outcome]:
-    """All files in one pytest; what it writes goes to `log`."""
+    """Runs all files in one pytest process and writes its output to `log`."""
     checkout = asked.checkout.resolve()
-    rows = log.with_suffix(".jsonl").resolve()  # pytest has another working directory
+    rows = log.with_suffix(".jsonl").resolve()  # pytest runs in a different working directory
     rows.unlink(missing_ok=True)
     command = [asked.python, "-m", "pytest", "-q", "-p", "redis_py_plugin", "-p", "no:cacheprovider", "--tb=line"]
     command += ["--timeout", "300", "--redis-url", f"redis://127.0.0.1:{port}/0", "--protocol", asked.protocol]
     command += ["--redis-cluster-nodes", str(nodes)]
     command += ["-m", MARKS.format("onlynoncluster" if asked.cluster else "onlycluster")]
-    command += ["-k", "not Sentinel and not SSL"]  # those that have no mark
+    command += ["-k", "not Sentinel and not SSL"]  # these tests have no marker
     command += ["--continue-on-collection-errors", *asked.pytest]
     files = asked.files or [*FILES, *(f"test_asyncio/{file}" for file in ASYNCIO_FILES)]
     command += [f"tests/{file}" for file in files if (checkout / "tests" / file).exists()]
@@ -71,17 +71,17 @@ def run(asked: argparse.Namespace, port: int, nodes: int, log: Path) -> list[Out
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--checkout", type=Path, required=True, help="redis-py's source")
-    parser.add_argument("--python", required=True, help="the Python to run its tests with")
+    parser.add_argument("--checkout", type=Path, required=True, help="checkout of redis-py")
+    parser.add_argument("--python", required=True, help="Python interpreter that runs its tests")
     parser.add_argument("--protocol", choices=["2", "3"], default="3")
-    parser.add_argument("--cluster", action="store_true", help="the tests for clusters")
-    parser.add_argument("--nodes", type=int, default=6, help="how many nodes, with --cluster")
-    parser.add_argument("--redis", action="store_true", help="against a real redis-server, to compare with")
+    parser.add_argument("--cluster", action="store_true", help="run the cluster tests")
+    parser.add_argument("--nodes", type=int, default=6, help="number of nodes, with --cluster")
+    parser.add_argument("--redis", action="store_true", help="run against a real redis-server, for comparison")
     parser.add_argument("--shards", type=int, default=3)
-    parser.add_argument("--set", action="append", default=[], metavar="NAME=VALUE", help="option of respkv")
-    parser.add_argument("--pytest", action="append", default=[], help="a further argument for pytest")
-    parser.add_argument("--output", type=Path, default=Path("redis-py.json"), help="a file for all outcomes")
-    parser.add_argument("files", nargs="*", metavar="FILE", help="such as test_commands.py")
+    parser.add_argument("--set", action="append", default=[], metavar="NAME=VALUE", help="respkv option to set")
+    parser.add_argument("--pytest", action="append", default=[], help="extra argument for pytest")
+    parser.add_argument("--output", type=Path, default=Path("redis-py.json"), help="write all outcomes to this file")
+    parser.add_argument("files", nargs="*", metavar="FILE", help="test files, such as test_commands.py")
     asked = parser.parse_args()
     log = asked.output.with_suffix(".log")
     with tempfile.TemporaryDirectory(prefix="respkv-suite-") as name:

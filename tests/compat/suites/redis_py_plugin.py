@@ -29,13 +29,13 @@ def _recording(pack: Any) -> Any:
     return recorded
 
 
-tracemalloc.start = lambda nframe=1: None  # the suite has it on, which makes it slower, no more
+tracemalloc.start = lambda nframe=1: None  # the suite enables it, which only slows it down
 redis.connection.PythonRespSerializer.pack = _recording(redis.connection.PythonRespSerializer.pack)
 
 
 @pytest.fixture
 def cache() -> None:
-    """Some of the suite's tests ask for it, though they make their own; the suite has none."""
+    """Supplies a fixture that some tests request but do not use, and that the suite does not define."""
 
 
 @pytest.hookimpl(wrapper=True)

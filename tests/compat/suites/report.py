@@ -18,7 +18,7 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-# What a failure tells by its text to be about what respkv does not want to be.
+# Failure messages that identify features outside respkv's scope.
 _ASIDE = (
     (r"'(zset|hash|list|set|stream|hll)-[a-z-]+'", "needs settings of collections"),
     (r"Command '\w+' not found|Invalid command specified", "needs other commands in its tables"),
@@ -39,18 +39,18 @@ REDIS_COMMANDS = frozenset(
 
 
 def missing(sent: Iterable[str], known: Iterable[str]) -> tuple[str, ...]:
-    """Which commands of Redis were sent to a server that knows others; names that tests make up are none."""
+    """Returns the Redis commands in `sent` that are not `known`. Names invented by tests are ignored."""
     return tuple(sorted((set(sent) & REDIS_COMMANDS) - set(known)))
 
 
 def scripts(sent: Iterable[str]) -> bool:
-    """Whether who sent these commands needs scripts or functions."""
+    """Whether these commands require scripts or functions."""
     return not _SCRIPTING.isdisjoint(sent)
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """One test: `status` is passed, failed or skipped; `missing` are the commands it sent that respkv has not."""
+    """One test's result. `status` is passed, failed or skipped; `missing` lists commands that respkv lacks."""
 
     file: str
     name: str
@@ -61,7 +61,7 @@ class Outcome:
 
     @property
     def reason(self) -> str:
-        """Why it failed, in a word or two."""
+        """Returns a short label for the cause of the failure."""
         if self.missing:
             return "needs " + ", ".join(sorted(self.missing)).upper()
         if "CROSSSLOT" in self.message or "don't hash to the same slot" in self.message:
@@ -73,7 +73,7 @@ class Outcome:
 
 
 def table(outcomes: Sequence[Outcome], title: str) -> Table:
-    """A row per file, one for all, and one for the tests that are about scripts or need them."""
+    """Builds a table with a row per file, a total, and a row for the tests that involve scripts."""
     shown = Table(title=title)
     shown.add_column("file")
     for column in ("passed", "differs", "several slots", "needs others", "skipped", "passed, %"):
@@ -99,7 +99,7 @@ def _row(outcomes: Iterable[Outcome]) -> list[str]:
 
 
 def show(outcomes: Sequence[Outcome], title: str, messages: bool) -> None:
-    """The table, and below it every failure that is not for want of a command."""
+    """Prints the table, followed by every failure that is not caused by a missing command."""
     console = Console(width=120, highlight=False)
     console.print(table(outcomes, title))
     lacking = Counter(name for outcome in outcomes for name in outcome.missing)

@@ -37,28 +37,28 @@ FILES = [
     "unit/pubsubshard", "unit/bitops", "unit/bitfield", "unit/geo", "unit/hyperloglog", "unit/sort", "unit/lazyfree",
     "unit/scripting", "unit/functions", "unit/violations", "integration/redis-cli",
 ]  # fmt: skip
-# Tests of Redis's own replication stream, of its files, and of commands for its developers.
+# Tests of Redis's own replication stream, its files, and its developer commands.
 DENIED_TAGS = "-needs:repl -needs:save"
-# Thousands of writes one after another: what a sync takes is not what is tested. And DEBUG is used by the tests.
+# The tests send thousands of sequential writes and do not test syncing, so fsync is off. They also use DEBUG.
 FAST = {"APPENDFSYNC": "no", "ENABLE_DEBUG_COMMAND": "yes"}
-# Leaders stay where they are, so that what is sent to another node is forwarded.
+# Leaders must not move, so that commands sent to a follower are always forwarded.
 STAY = {"CLUSTER_FOLLOW_CLIENTS": "no"}
 TOOLS = ("redis-cli", "redis-server", "redis-benchmark")
 DRIVER = Path(__file__).with_name("external.tcl")
 HANG_S = 120.0
-ALIVE_S = 5.0  # a test that sends many commands in this time goes on,
+ALIVE_S = 5.0  # a test that sends many commands within this time is not hanging,
 ALIVE_COMMANDS = 50
-LONGEST_S = 1200.0  # but not for ever
+LONGEST_S = 1200.0  # up to this overall limit
 RESUMES_MAX = 20
 
 
 class Ended(Exception):
-    """The Tcl client went away, or hangs for good."""
+    """The Tcl client exited or hangs permanently."""
 
 
 @dataclass
 class TclClient:
-    """One Tcl process that runs test files; yields what it tells."""
+    """One Tcl process that runs test files and reports their progress."""
 
     process: subprocess.Popen[bytes]
     connection: socket.socket
@@ -68,7 +68,7 @@ class TclClient:
         self.connection.sendall(f"{len(payload)}\n{payload}".encode())
 
     def message(self, timeout_s: float) -> tuple[str, str]:
-        """A status and its data. Raises TimeoutError and Ended."""
+        """Returns the next status and its data. Raises TimeoutError or Ended."""
         self.connection.settimeout(timeout_s)
         while b"\n" not in self.buffer:
             self._receive()
@@ -96,7 +96,7 @@ class TclClient:
 
 @contextmanager
 def harness(checkout: Path) -> Iterator[Path]:
-    """A directory as the harness wants its current one: a copy of `tests`, and Redis's programs in `src`."""
+    """Yields the harness's working directory: a copy of `tests`, and Redis's programs in `src`."""
     with tempfile.TemporaryDirectory(prefix="respkv-tcl-") as name:
         directory = Path(name)
         shutil.copytree(checkout / "tests", directory / "tests", symlinks=True)
@@ -110,8 +110,11 @@ def harness(checkout: Path) -> Iterator[Path]:
 
 @contextmanager
 def running_client(directory: Path, ports: list[int], leave_out: list[str], options: list[str]) -> Iterator[TclClient]:
-    """`ports`: of the server to test, and of the other nodes of its cluster. `options`: "shared" or "own", and then
-    what else the harness is told."""
+    """Starts a Tcl client.
+
+    `ports` lists the server under test, then the other nodes of its cluster. `options` is "shared" or "own", followed
+    by further harness options.
+    """
     with socket.create_server(("127.0.0.1", 0)) as listener:
         skips = directory / "skip.txt"
         skips.write_text("\n".join(leave_out))
@@ -125,7 +128,7 @@ def running_client(directory: Path, ports: list[int], leave_out: list[str], opti
 
 
 class OwnServers:
-    """The servers that tests ask for: fresh ones, with the settings of theirs that respkv has."""
+    """Starts the dedicated servers that tests request, with those of their settings that respkv supports."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -136,7 +139,7 @@ class OwnServers:
         return list(self._running)
 
     def start(self, settings: str) -> int:
-        """From names and values in turn, one a line; returns the port."""
+        """Starts a server and returns its port. `settings` has alternating names and values, one per line."""
         words = settings.split("\n") if settings else []
         asked = dict(zip(words[::2], words[1::2], strict=True))
         if "aclfile" in asked:
@@ -160,16 +163,16 @@ class OwnServers:
 
 @dataclass
 class FileRun:
-    """The tests of one file, over as many Tcl clients as it takes."""
+    """Runs the tests of one file, starting new Tcl clients as needed."""
 
     directory: Path
     path: str
-    ports: list[int]  # of the server to test, and of the other nodes of its cluster
+    ports: list[int]  # the server under test, then the other nodes of its cluster
     known: frozenset[str]
     options: list[str]
     verbose: bool
     outcomes: list[Outcome] = field(default_factory=list)
-    seen: list[str] = field(default_factory=list)  # tests that ended
+    seen: list[str] = field(default_factory=list)  # finished tests
     current: str = ""
 
     def run(self) -> list[Outcome]:
@@ -191,7 +194,7 @@ class FileRun:
         return self.outcomes
 
     def _message(self, client: TclClient, servers: OwnServers) -> tuple[str, str]:
-        """The next one. Raises TimeoutError if the test hangs."""
+        """Returns the next message. Raises TimeoutError if the test hangs."""
         deadline = time.monotonic() + LONGEST_S
         while True:
             try:
@@ -248,7 +251,7 @@ class FileRun:
 
 
 def disconnect_all(port: int) -> None:
-    """Every client of a server loses its connection: whoever waits for a reply in vain goes on."""
+    """Disconnects every client of a server, which releases a test that is stuck waiting for a reply."""
     with suppress(ClientError, OSError), Client(Address("127.0.0.1", port), 5.0) as client:
         for kind in ("normal", "pubsub"):
             client.call("CLIENT", "KILL", "TYPE", kind)
@@ -269,8 +272,10 @@ def known_commands(port: int) -> frozenset[str]:
 
 @contextmanager
 def server(kind: str, settings: dict[str, str]) -> Iterator[tuple[list[int], list[NodeProcess]]]:
-    """A server of `kind`, and its ports: "redis", or a number of respkv nodes, the last of which is tested and comes
-    first."""
+    """Starts a server and yields its ports and nodes.
+
+    `kind` is "redis" or a number of respkv nodes. The last node is the one under test, and its port comes first.
+    """
     with tempfile.TemporaryDirectory(prefix="respkv-suite-") as name:
         if kind == "redis":
             with running_redis(Path(name)) as port:
@@ -299,14 +304,16 @@ def run_file(directory: Path, path: str, asked: argparse.Namespace) -> list[Outc
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--checkout", type=Path, required=True, help="Redis's source, tag 7.0.15")
-    parser.add_argument("--nodes", default="1", help="1, 3, or redis: a real redis-server to compare with")
-    parser.add_argument("--set", action="append", default=[], metavar="NAME=VALUE", help="option of respkv; SHARDS=n")
+    parser.add_argument("--checkout", type=Path, required=True, help="checkout of Redis at tag 7.0.15")
+    parser.add_argument("--nodes", default="1", help="1, 3, or redis for a real redis-server as a baseline")
+    parser.add_argument(
+        "--set", action="append", default=[], metavar="NAME=VALUE", help="respkv option to set, such as SHARDS=n"
+    )
     parser.add_argument("--tcl", action="append", default=[], help="option for the harness, such as --cluster-mode")
-    parser.add_argument("--own-servers", action="store_true", help="also what needs a server of its own")
-    parser.add_argument("--output", type=Path, help="a file for all outcomes, as JSON")
+    parser.add_argument("--own-servers", action="store_true", help="also run tests that need a dedicated server")
+    parser.add_argument("--output", type=Path, help="write all outcomes to this file as JSON")
     parser.add_argument("--verbose", action="store_true")
-    parser.add_argument("files", nargs="*", default=FILES, metavar="FILE", help="such as unit/type/string")
+    parser.add_argument("files", nargs="*", default=FILES, metavar="FILE", help="test files, such as unit/type/string")
     asked = parser.parse_args()
     if shutil.which("tclsh") is None:
         sys.exit("tclsh is not in PATH: install tcl")
@@ -315,7 +322,7 @@ def main() -> None:
         for path in asked.files:
             try:
                 outcomes += run_file(directory, path, asked)
-            except AssertionError as error:  # a server that does not start
+            except AssertionError as error:  # the server failed to start
                 outcomes.append(Outcome(path, "(all tests)", "failed", str(error)))
             if asked.output:
                 save(outcomes, asked.output)
