@@ -402,7 +402,7 @@ def news_message(rng: Random) -> list[Any]:
         (
             [news.PUBLISH, 0, 1, bool(rng.randrange(2)), b"c", some_bytes(rng)],
             [news.ASK, 0, 1, rng.randrange(10), rng.choice(([], [b"c"], [b"*", b"c"]))],
-            [news.TOLD, 0, rng.randrange(3), [1, 2], [b"c"]],
+            [news.RESPONSE, 0, rng.randrange(3), [1, 2], [b"c"]],
             [news.WANTS, 0, rng.randrange(1 << 16), bool(rng.randrange(2))],
             [news.EVENTS, 0, [[1 << rng.randrange(16), b"set", key]]],
             [news.CHANGED, 0, rng.randrange(9), rng.randrange(2), bool(rng.randrange(2)), [[key, mark]]],

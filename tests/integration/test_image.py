@@ -34,14 +34,14 @@ def test_the_image_accepts_remote_clients_and_warns_if_there_is_no_password() ->
     config = image_config()
     assert not config.protected_mode
     assert config.bind_addresses == ("0.0.0.0", "-::")
-    assert "whoever reaches" in str(warning(config))
+    assert "anyone who can reach" in str(warning(config))
     assert warning(image_config(RESPKV_REQUIREPASS="secret")) is None
 
 
 def test_a_node_warns_when_protected_mode_will_reject_remote_clients() -> None:
     assert warning(load(environ={})) is None
     assert warning(load(environ={}, flags={"bind": "127.0.0.1 -::1"})) is None
-    assert "only clients of this machine" in str(warning(load(environ={}, flags={"bind": "127.0.0.1 10.0.0.1"})))
+    assert "only local clients" in str(warning(load(environ={}, flags={"bind": "127.0.0.1 10.0.0.1"})))
 
 
 def warning(config: Config) -> str | None:

@@ -76,7 +76,7 @@ def test_latency_doctor_reports_spikes_and_gives_advice() -> None:
     assert "No latency spikes" in report(monitor, 10_000)
     monitor.note("command", 0.2)
     text = report(monitor, 100_000)
-    assert "1. command: 1 latency spikes, one in 0.00 s, of 200 ms on average (mean deviation 0 ms)" in text
+    assert "1. command: 1 latency spikes, one every 0.00 s, 200 ms on average (mean deviation 0 ms)" in text
     assert "CONFIG SET slowlog-log-slower-than 50000" in text
     assert "CONFIG SET slowlog" not in report(monitor, 10_000)
 

@@ -13,7 +13,7 @@ from respkv.config.limits import Limit, OutputLimits, output_limits
 from respkv.net.schema import BadMessage
 from respkv.raft.group import Clock
 from respkv.server.events.outbox import Outbox
-from respkv.server.events.peer_messages import ANSWER_S, PUBLISH, TOLD, PeerMessages
+from respkv.server.events.peer_messages import ANSWER_S, PUBLISH, RESPONSE, PeerMessages
 from tests.support.running import Wire, eventually, respkv
 
 
@@ -129,12 +129,12 @@ def test_a_request_completes_when_all_peers_reply_disconnect_or_time_out(monkeyp
     news.ask(PUBLISH, (False, b"c", b"m"), answers.append)
     request = peers.sent[0][1][2]
     assert peers.sent == [(name, (PUBLISH, 0, request, False, b"c", b"m")) for name in ("a", "b")]
-    news.receive("a", [TOLD, 0, request, [2], []])
-    news.receive("a", [TOLD, 0, request, [9], []])  # a duplicate reply
+    news.receive("a", [RESPONSE, 0, request, [2], []])
+    news.receive("a", [RESPONSE, 0, request, [9], []])  # a duplicate reply
     assert answers == []
     news.link_down("b")
     assert answers == [[([2], [])]]
-    news.receive("b", [TOLD, 0, request, [1], []])  # too late
+    news.receive("b", [RESPONSE, 0, request, [1], []])  # too late
 
     news.ask(PUBLISH, (False, b"c", b"m"), answers.append)
     now += ANSWER_S
@@ -144,7 +144,12 @@ def test_a_request_completes_when_all_peers_reply_disconnect_or_time_out(monkeyp
 
 @pytest.mark.parametrize(
     "message",
-    [[TOLD, 0, 1, [-1], []], [TOLD, 0, 1, [1], ["text"]], [PUBLISH, 0, 1, False, b"c"], [PUBLISH, 0, 1, 1, b"c", b"m"]],
+    [
+        [RESPONSE, 0, 1, [-1], []],
+        [RESPONSE, 0, 1, [1], ["text"]],
+        [PUBLISH, 0, 1, False, b"c"],
+        [PUBLISH, 0, 1, 1, b"c", b"m"],
+    ],
 )
 def test_malformed_peer_messages_are_rejected(message: list[Any]) -> None:
     with pytest.raises(BadMessage):

@@ -15,7 +15,7 @@ from respkv.raft.clock import Clock
 from respkv.server.events.monitor import redacted
 from respkv.server.metrics.slowlog import Slowlog, trimmed
 from respkv.server.metrics.stats import Stats
-from respkv.server.metrics.timekeeper import TELL_EVERY_S, Timekeeper
+from respkv.server.metrics.timekeeper import LOG_INTERVAL_S, Timekeeper
 from tests.support.running import Wire, eventually, respkv
 
 
@@ -79,7 +79,7 @@ def test_very_slow_commands_are_logged_by_name_at_most_once_a_second(monkeypatch
     with capture_logs() as events:
         for seconds in (0.05, 0.25, 0.5, 0.75):
             timekeeper.took(client, COMMANDS[b"GET"], [b"GET", b"secret"], seconds)
-        now += TELL_EVERY_S
+        now += LOG_INTERVAL_S
         timekeeper.applied_slowly("n2", [b"SET", b"secret", b"secret"], 2.0)
     slow = {"event": "slow_command", "log_level": "warning"}
     assert events == [  # the arguments must not appear

@@ -1,11 +1,11 @@
-"""Who may do what on this node: the users, and what each connection is because of them.
+"""Authentication and ACL enforcement on this node.
 
-Users come from the configuration (`requirepass`, `user`, `aclfile`) until somebody changes one with ACL; from then on
-from the cluster's record of users (`respkv.server.auth.users`), which every node takes over as soon as it hears of
-it. `default` is in that record only once it was changed by ACL: until then `requirepass` of each node says what it is
-there.
+Users come from the configuration (`requirepass`, `user`, `aclfile`) until an ACL command changes one. From then on they
+come from the cluster's replicated user record (`respkv.server.auth.users`), which each node adopts as soon as it
+receives it. The record includes `default` only after an ACL command has changed that user; until then each node's own
+`requirepass` defines it.
 
-A node that does not know yet whether there is a record (`known`) lets nobody in.
+A node that does not yet know whether a record exists (`known`) authenticates no clients.
 """
 
 from __future__ import annotations
@@ -35,17 +35,18 @@ TOPLEVEL: Final = b"toplevel"
 MULTI: Final = b"multi"
 LUA: Final = b"lua"
 
-Subscriptions = Iterable[tuple[bytes, bool]]  # channels, and patterns (True)
+Subscriptions = Iterable[tuple[bytes, bool]]  # (channel or pattern, whether it is a pattern)
 
 
 class Access:
-    """The users of this node and the log of what they were refused.
+    """The ACL users of this node, and the log of denied requests.
 
     Args:
-        config: of the running server; `acl-pubsub-default`, `acllog-max-len` and `requirepass` are looked at as they
-        are. clients: the connections, by id.
+        config: the live configuration; changes to `acl-pubsub-default`, `acllog-max-len` and `requirepass` take effect
+            immediately.
+        clients: the connections, by id.
 
-    Raises UsersError for users in the configuration that cannot be.
+    Raises UsersError if the configured users are invalid.
     """
 
     def __init__(self, config: Live, clients: Mapping[int, Connection]) -> None:
@@ -57,11 +58,11 @@ class Access:
         self._live = config
         self._clients = clients
         self._password = config.config.requirepass
-        self._own_default = default_user(self._password)
+        self._local_default = default_user(self._password)
         self.users = self._from_config(config.config)
         config.watch(self._configure)
 
-    # -- where users come from
+    # -- users from the configuration
 
     @property
     def every_channel(self) -> bool:
@@ -71,57 +72,59 @@ class Access:
     def _from_config(self, config: Config) -> Users:
         if config.aclfile is not None:
             if config.user:
-                raise UsersError("there may be users in the configuration or an ACL file, but not both")
+                raise UsersError("users may be defined in the configuration or in an ACL file, but not both")
             return self.read_file(config.aclfile)
         text = "".join(f"user {line}\n" for line in config.user).encode("utf-8", "surrogateescape")
-        return Users.from_text(text, "line", self._own_default, every_channel=self.every_channel)
+        return Users.from_text(text, "line", self._local_default, every_channel=self.every_channel)
 
     def read_file(self, path: Path) -> Users:
-        """The users in an ACL file. Raises UsersError."""
+        """Parses an ACL file. Raises UsersError."""
         try:
             text = path.read_bytes()
         except OSError as error:
             raise UsersError(f"Error loading ACLs, opening file '{path}': {error.strerror}") from None
-        return Users.from_text(text, str(path), self._own_default, every_channel=self.every_channel)
+        return Users.from_text(text, str(path), self._local_default, every_channel=self.every_channel)
 
     def _configure(self, config: Config) -> None:
-        """CONFIG SET requirepass: the password of `default` on this node."""
+        """Applies a changed `requirepass` to the `default` user of this node."""
         if config.requirepass == self._password:
             return
         self._password = config.requirepass
-        default, own = self.users[DEFAULT], self._own_default
-        self._own_default = default_user(config.requirepass)
+        default, own = self.users[DEFAULT], self._local_default
+        self._local_default = default_user(config.requirepass)
         is_own = default is own
-        self._use(self.users.with_user(self._own_default if is_own else default.with_password(config.requirepass)))
+        self._apply_users(
+            self.users.with_user(self._local_default if is_own else default.with_password(config.requirepass))
+        )
 
-    # -- the record
+    # -- the replicated user record
 
     def take(self, record: SystemRecord) -> bool:
-        """Takes over a record of all users if it is newer than what is known here; whether it was.
+        """Adopts a user record if it is newer than the current one, and returns whether it was.
 
-        Of two with the same version, as there are where one was lost, all nodes take the same. Raises UsersError for
-        one that no node makes.
+        Two records can have the same version after a lost write; all nodes then choose the same one. Raises UsersError
+        for a malformed record.
         """
         if record <= self.record:
             return False
-        users = Users.from_text(record.content, "users", self._own_default, lenient=True)
+        users = Users.from_text(record.content, "users", self._local_default, lenient=True)
         self.record = record
         log.info("users_changed", version=record.version, users=len(users))
-        self._use(users)
+        self._apply_users(users)
         return True
 
     def record_of(self, users: Users) -> bytes:
-        """What the record of `users` is to hold: all of them but a `default` that nobody has changed."""
-        return users.without_user(self._own_default).to_text()
+        """Serializes `users` for the replicated record, omitting `default` if no ACL command has changed it."""
+        return users.without_user(self._local_default).to_text()
 
     def know(self) -> None:
-        """Whatever record there is has come: from now on users are let in."""
+        """Starts to authenticate clients, now that the record has arrived or is known not to exist."""
         if not self.known:
             self.known = True
-            self._use(self.users)
+            self._apply_users(self.users)
 
-    def _use(self, users: Users) -> None:
-        """From now on `users` are who they are, also for connections that are open."""
+    def _apply_users(self, users: Users) -> None:
+        """Makes `users` the current users, and applies the change to open connections."""
         self.users = users
         for connection in list(self._clients.values()):
             session = connection.session
@@ -131,15 +134,17 @@ class Access:
                 continue
             if user is not session.user:
                 old, session.user = session.user, user
-                if self._must_stop_listening(connection, old, user):
+                if self._has_denied_subscription(connection, old, user):
                     connection.revoke()
                 elif connection.blocked is not None:
                     connection.blocked.check_permissions()
             connection.permissions_changed()
 
-    def _must_stop_listening(self, connection: Connection, old: User, new: User) -> bool:
-        """Whether it is subscribed to what it may not be any more. As in Redis nothing ends as long as all rules about
-        channels that there were are still there."""
+    def _has_denied_subscription(self, connection: Connection, old: User, new: User) -> bool:
+        """Returns whether the connection has a subscription that its user is now denied.
+
+        As in Redis, subscriptions are not checked if the user keeps all previous channel rules.
+        """
         if any(selector.every_channel for selector in new.selectors):
             return False
         kept = {channel for selector in new.selectors for channel in selector.channels}
@@ -158,18 +163,18 @@ class Access:
     # -- connections
 
     def newcomer(self) -> User:
-        """Whom a new connection belongs to."""
+        """Returns the user that a new connection starts as."""
         return self.users[DEFAULT]
 
     @property
     def open(self) -> bool:
-        """Whether one may do without logging in."""
+        """Whether clients may run commands without authenticating."""
         default = self.users[DEFAULT]
         return self.known and default.enabled and default.open
 
     @property
     def without_password(self) -> bool:
-        """Whether anybody is `default`, which `protected-mode` keeps strangers from."""
+        """Whether `default` has no password, in which case `protected-mode` rejects remote clients."""
         return self.users[DEFAULT].open
 
     @property
@@ -178,62 +183,61 @@ class Access:
         return self._live.config.protected_mode and self.without_password
 
     def warning(self) -> str | None:
-        """What to tell the operator if no password keeps anybody out of a node that listens for other machines: that
-        these are refused, or that they are not."""
+        """Returns a warning for the operator if the node listens on a non-loopback address without a password."""
         config = self._live.config
         if not self.open or all(_is_loopback(address) for address in config.bind_addresses):
             return None
         if config.protected_mode:
-            return "without a password only clients of this machine are served: set requirepass, or protected-mode no"
-        return "there is no password: whoever reaches this node's ports may do everything; set requirepass"
+            return "without a password only local clients are served: set requirepass, or protected-mode no"
+        return "there is no password: anyone who can reach this node's ports has full access; set requirepass"
 
     def no_auth(self, *, hello: bool = False) -> RespError:
-        """What a client is told that has to log in first."""
+        """Returns the error for a client that has not authenticated."""
         if not self.known:
             return errors.users_unknown()
         return errors.hello_no_auth() if hello else errors.no_auth()
 
     def log_in(self, connection: Connection, name: bytes, password: bytes, command: bytes) -> None:
-        """Raises RespError: WRONGPASS, or LOADING while users are not known."""
+        """Authenticates the connection. Raises RespError: WRONGPASS, or LOADING until the users are known."""
         if not self.known:
             raise errors.users_unknown()
         user = self.users.get(name)
         if user is None or not user.accepts(password):
-            self._note(connection, Denial(AUTH, 0), TOPLEVEL, command.decode().lower(), command, name)
+            self._log_denial(connection, Denial(AUTH, 0), TOPLEVEL, command.decode().lower(), command, name)
             raise errors.wrong_pass()
         connection.authenticated(user)
 
     def check(self, connection: Connection, spec: Spec, args: Sequence[bytes], context: bytes = TOPLEVEL) -> None:
-        """Raises RespError (NOPERM) unless the connection's user may run this command, and writes it down.
+        """Logs a denial and raises RespError (NOPERM) unless the connection's user may run this command.
 
-        For a command that is run or, with `context` `MULTI`, queued. `args` are as many as `spec` takes.
+        `context` is `MULTI` for a command that is being queued. The arity of `args` must already be checked.
         """
         user = connection.session.user
         denial = user.check(spec, args)
         if denial is not None:
-            self._note(connection, denial, context, spec.name, _object(denial, spec, args), user.name)
-            raise _refusal(denial, spec)
+            self._log_denial(connection, denial, context, spec.name, _denied_object(denial, spec, args), user.name)
+            raise _denial_error(denial, spec)
 
     def check_queued(self, connection: Connection, spec: Spec, args: Sequence[bytes]) -> None:
-        """The same by EXEC for a command that might be run when it was queued."""
+        """Checks a queued command again at EXEC, because permissions may have changed. Logs and raises a denial."""
         user = connection.session.user
         denial = None if user.everything else user.check(spec, args)
         if denial is not None:
-            self._note(connection, denial, MULTI, spec.name, _object(denial, spec, args), user.name)
+            self._log_denial(connection, denial, MULTI, spec.name, _denied_object(denial, spec, args), user.name)
             raise errors.permission_revoked(_REASONS[denial.reason])
 
     def denial_in_script(self, name: bytes, spec: Spec, args: Sequence[bytes]) -> RespError | None:
-        """Why the script of a user may not run this command, if so; that is written down."""
+        """Logs a denial and returns its error if a script of user `name` may not run this command."""
         user = self.users.get(name)
         denial = Denial(COMMAND, 0) if user is None else user.check(spec, args)
         if denial is None:
             return None
-        what = _object(denial, spec, args)
+        what = _denied_object(denial, spec, args)
         entry = Entry(denial.reason, LUA, what, name, b"", time.time())
         self.denials.add(entry, self._live.config.acllog_max_len)
-        return errors.generic(f"The user executing the script {_IN_SCRIPTS[denial.reason]}")
+        return errors.generic(f"The user executing the script {_SCRIPT_REASONS[denial.reason]}")
 
-    def _note(
+    def _log_denial(
         self, connection: Connection, denial: Denial, context: bytes, command: str, object: bytes, user: bytes
     ) -> None:
         entry = Entry(denial.reason, context, object, user, self.line_of(connection, command), time.time())
@@ -246,20 +250,20 @@ _REASONS: Final = {
     CHANNEL: "no permission to access one of the channels used as arguments",
 }
 
-_IN_SCRIPTS: Final = {
+_SCRIPT_REASONS: Final = {
     COMMAND: "can't run this command or subcommand",
     KEY: "can't access at least one of the keys mentioned in the command arguments",
     CHANNEL: "can't publish to the channel mentioned in the command",
 }
 
 
-def _refusal(denial: Denial, spec: Spec) -> RespError:
+def _denial_error(denial: Denial, spec: Spec) -> RespError:
     if denial.reason == COMMAND:
         return errors.no_permission(spec.name)
     return errors.no_permission_key() if denial.reason == KEY else errors.no_permission_channel()
 
 
-def _object(denial: Denial, spec: Spec, args: Sequence[bytes]) -> bytes:
+def _denied_object(denial: Denial, spec: Spec, args: Sequence[bytes]) -> bytes:
     return spec.name.encode() if denial.reason == COMMAND else args[denial.position]
 
 

@@ -1,7 +1,8 @@
-"""`rename-command`: commands under another name, or under none at all.
+"""`rename-command`: renames or disables commands.
 
-Clients and scripts can call such a command only by its new name. Everything else, including ACL rules and the replies
-of COMMAND, uses the original name. A script uses the names configured on the node that executes it: its shard's leader.
+Clients and scripts can call a renamed command only by its new name. Everything else, including ACL rules and the
+replies of COMMAND, uses the original name. A script uses the names configured on the node that executes it: its shard's
+leader.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from respkv.config import ConfigError
 from respkv.config.typed import bare
 
 Renamed = Mapping[bytes, bytes]
-"""What a lower-case name stands for; nothing (an empty name) for one that no command has any more."""
+"""Maps a lower-case name to the original command name, or to an empty name if it cannot be called."""
 
 PLAIN = (b"get", b"set")
 _OPTION: Final = "rename-command"
@@ -24,9 +25,9 @@ _QUOTE: Final = re.compile("[\"'`\u00ab\u00b4\u00bb\u2018-\u201f\u2039\u203a]")
 
 
 def renamed(lines: Iterable[str]) -> dict[bytes, bytes]:
-    """From lines `<command> <new name>`; the new name `""` disables the command. Raises ConfigError."""
-    gone: dict[bytes, bytes] = {}
-    found: dict[bytes, bytes] = {}
+    """Parses lines of the form `<command> <new name>`; the new name `""` disables the command. Raises ConfigError."""
+    removed: dict[bytes, bytes] = {}
+    aliases: dict[bytes, bytes] = {}
     for line in lines:
         words = [bare(word) for word in line.split()]
         if len(words) != 2 or _QUOTE.search("".join(words)):
@@ -34,21 +35,21 @@ def renamed(lines: Iterable[str]) -> dict[bytes, bytes]:
         old, new = (word.encode("utf-8", "surrogateescape").lower() for word in words)
         if old not in COMMANDS:
             raise ConfigError(_OPTION, f"no such command: {words[0]}")
-        gone[old] = b""
+        removed[old] = b""
         if new:
-            if new in found or (new in COMMANDS and new != old):
+            if new in aliases or (new in COMMANDS and new != old):
                 raise ConfigError(_OPTION, f"the target command name already exists: {words[1]}")
-            found[new] = old.upper()
-    return gone | found
+            aliases[new] = old.upper()
+    return removed | aliases
 
 
 def without(group: str) -> dict[bytes, bytes]:
-    """The same for a group of which there is to be nothing."""
+    """Returns a renaming that disables every command in `group`."""
     return {name: b"" for name, spec in COMMANDS.items() if spec.group == group and name.islower()}
 
 
 def original(names: Renamed, args: list[bytes]) -> list[bytes]:
-    """The command under its original name. Raises RespError (unknown command) for a name that is none any more."""
+    """Returns `args` with the original command name. Raises RespError if the name is disabled or was renamed."""
     name = names.get(args[0].lower())
     if name is None:
         return args
@@ -58,12 +59,12 @@ def original(names: Renamed, args: list[bytes]) -> list[bytes]:
 
 
 def named(names: Renamed, name: bytes) -> Spec | None:
-    """The command or `container|subcommand` that clients call `name`."""
+    """Returns the command or `container|subcommand` that clients call `name`, or None."""
     first, bar, child = name.partition(b"|")
     return find(names.get(first.lower(), first) + bar + child)
 
 
 def callable_specs(names: Renamed) -> list[Spec]:
-    """As `all_specs`, without those that have no name any more."""
+    """Returns the specs of all commands that are not disabled."""
     called = set(names.values())
     return [spec for spec in all_specs() if spec.name.encode() not in names or spec.name.upper().encode() in called]

@@ -1,23 +1,23 @@
-"""The cluster's record of users: how a change on one node becomes one on all, and what its answer says.
+"""Replicates ACL users across the cluster.
 
-The record is one of shard 0's system records (`respkv.keyspace.system`): all users as text, with a version. ACL
-SETUSER, DELUSER and LOAD work out the new text from the newest version known here and propose it as the next one, to
-replace exactly that; if another change was first they begin again with its outcome. So changes are linearizable among
-themselves, and as durable as any write. Where these need not last (`appendfsync everysec`, `no`), shard 0 may have lost
-what a node remembers: the next change then replaces what shard 0 has, with a version above both.
+All users are stored as versioned text in a system record of shard 0 (`respkv.keyspace.system`). ACL SETUSER, DELUSER
+and LOAD compute the new text from the latest version known here and propose it as a compare-and-swap; on a conflict
+they retry from the winning version. Changes are therefore linearizable among themselves, and as durable as any write.
+With `appendfsync everysec` or `no`, shard 0 can lose a version that a node still has. The next change then replaces
+shard 0's record with a version higher than both.
 
-| kind         | fields after (kind, shard) |                                                                  |
-| ------------ | -------------------------- | ---------------------------------------------------------------- |
-| `USERS_TELL` | version, content           | to each node when there is a new version, and over each new link |
-| `USERS_HAVE` | version                    | what the sender, who tells is one too, enforces from now on      |
+| kind         | fields after (kind, shard) | purpose                                                                  |
+| ------------ | -------------------------- | ------------------------------------------------------------------------ |
+| `USERS_TELL` | version, content           | sends the record, on a new version or a new link                         |
+| `USERS_HAVE` | version                    | confirms the version that the sender enforces, as `USERS_TELL` also does |
 
-A change is answered when this node and, by their own word, all that it has a link to enforce it. A node without a link
-to this one enforces it as soon as it has a link to any node that does, or (it holds a replica of shard 0) applies the
-entry. A node that starts first listens to the others, for a moment, and then for clients.
+A change is acknowledged when this node enforces it and all connected peers have confirmed that they do. A disconnected
+node enforces it as soon as it connects to any node that does, or applies the entry to its own replica of shard 0. A
+starting node waits briefly for its peers' versions before it accepts clients.
 
-Nodes that hold shard 0 find the record in its state when they start; others keep a copy in the file `users`, and say
-nothing of a version before they have it there: `version u64 | content | crc32 of all before it`. Who has neither lets
-nobody in before another node has told.
+At startup, a node with a replica of shard 0 reads the record from it. Other nodes keep a copy in the file `users`
+(`version u64 | content | crc32 of the preceding bytes`), and confirm a version only after writing it there. A node with
+neither authenticates no clients until a peer has sent it the record.
 """
 
 from __future__ import annotations
@@ -58,10 +58,10 @@ USERS_HAVE = 41
 
 SHARD: Final = 0
 _CRC_BYTES: Final = 4
-_HEAD_BYTES: Final = 8
+_HEADER_BYTES: Final = 8
 
 Edit = Callable[[Users], tuple[Users, Reply]]
-"""Makes new users of the old ones, and the reply, or raises RespError. Gives the same users if nothing changes."""
+"""Returns the new users and the reply, or raises RespError. Returns the same `Users` object if nothing changes."""
 
 
 class Tell(Shape):
@@ -77,7 +77,7 @@ SHAPES: Final[dict[int, type[Shape]]] = {USERS_TELL: Tell, USERS_HAVE: Have}
 
 
 class SharedUsers:
-    """This node's part in it. `replica` is that of shard 0 if this node holds one."""
+    """Keeps this node's users in sync with the cluster. `replica` is its replica of shard 0, if it has one."""
 
     def __init__(
         self, access: Access, proposer: ShardHandle, replica: Replica | None, peers: Peers, file: Path, worker: Worker,
@@ -90,50 +90,51 @@ class SharedUsers:
         self._file = file
         self._worker = worker
         self._disk = disk
-        self._has: dict[str, int] = {}  # by peer, the version that it said to enforce
-        self._heard = asyncio.Event()
+        self._peer_versions: dict[str, int] = {}  # peer -> the version that it has confirmed
+        self._progress = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._kept = NONE  # what is in the file
-        self._keeping = False
+        self._persisted = NONE  # the record in the local file
+        self._persisting = False
 
     # -- start and stop
 
     def start(self) -> None:
-        """Takes over what this node knew before, and waits for other nodes where that is not enough."""
+        """Loads the locally stored record. If that is not conclusive, authentication waits for a peer's record."""
         if self._replica is None:
             self._access.known = False
             self._read_file()
         else:
-            self._replica.on_system_record(USERS, self._changed)
-            if not self._replica_remembers():
+            self._replica.on_system_record(USERS, self._on_record)
+            if not self._replica_is_authoritative():
                 self._access.known = False
 
     async def hear(self, others: int, longest_s: float) -> None:
-        """Waits until so many other nodes have told what they know, but no longer than that: before a node lets clients
-        in it should know what has changed while it was down."""
+        """Waits up to `longest_s` for `others` peers to report their versions.
+
+        A node should learn of changes made while it was down before it accepts clients.
+        """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(longest_s):
-                while len(self._has) < others:
-                    self._heard.clear()
-                    await self._heard.wait()
+                while len(self._peer_versions) < others:
+                    self._progress.clear()
+                    await self._progress.wait()
 
     def tick(self) -> None:
-        """Sees whether what this node waited for has come; to be called now and then."""
-        if not self._access.known and self._replica_remembers():
-            self._know()
+        """Enables authentication once the local replica has recovered. Call periodically."""
+        if not self._access.known and self._replica_is_authoritative():
+            self._mark_known()
 
-    def _replica_remembers(self) -> bool:
-        """Whether a record that there is would be known here: a replica that lost its state, or never had one, does not
-        know it."""
+    def _replica_is_authoritative(self) -> bool:
+        """Returns whether the local replica would have the record if one exists. A new or wiped replica may not."""
         replica = self._replica
         return replica is not None and (
             self._access.record.version > 0 or replica.voter_recovery.voter_status is VoterStatus.VOTER
         )
 
-    def _know(self) -> None:
+    def _mark_known(self) -> None:
         if not self._access.known:
             self._access.know()
-            self._tell_all()
+            self._announce_to_all()
 
     def stop(self) -> None:
         for task in self._tasks:
@@ -142,20 +143,20 @@ class SharedUsers:
     # -- changes
 
     def change(self, edit: Edit, answer: Callable[[Reply], None]) -> None:
-        """Changes the users as `edit` says, and calls `answer` with the reply when that has its outcome."""
+        """Applies `edit` to the cluster's users, and calls `answer` with the reply when the outcome is known."""
         self._spawn(self._change(edit, answer))
 
     async def _change(self, edit: Edit, answer: Callable[[Reply], None]) -> None:
         reply: Reply = errors.generic("internal error")
         try:
-            async with asyncio.timeout(self._proposer.timeout_s * 2):  # the proposal itself ends within one
+            async with asyncio.timeout(self._proposer.timeout_s * 2):  # the proposal times out within half of this
                 reply = await self._try_change(edit)
         except RespError as error:
             reply = error.with_traceback(None)
         except TimeoutError:
             reply = errors.timeout("not every node has confirmed the change")
         except asyncio.CancelledError:
-            reply = errors.timeout("the node stops")
+            reply = errors.timeout("the node is stopping")
             raise
         except Exception:
             log.exception("users_change_failed")
@@ -170,7 +171,7 @@ class SharedUsers:
             if changed is users:
                 return reply
             refusal = self._proposer.refusal
-            if refusal is not None and refusal.least <= Growth.FEW_BYTES:  # users are small
+            if refusal is not None and refusal.least <= Growth.FEW_BYTES:  # the record is small
                 raise RespError(refusal.error.text)
             known = access.record.version if lost is None else lost
             record = SystemRecord(access.record.version + 1, access.record_of(changed))
@@ -178,41 +179,41 @@ class SharedUsers:
             if isinstance(outcome, RespError):
                 raise outcome
             if isinstance(outcome, int):
-                self._changed(record)
-                await self._all_have(record.version)
+                self._on_record(record)
+                await self._wait_for_confirmations(record.version)
                 return reply
             assert isinstance(outcome, list)
-            found = SystemRecord(*outcome)  # somebody was faster, or shard 0 has lost what is known here
-            self._changed(found)
+            found = SystemRecord(*outcome)  # another change won, or shard 0 has lost the version known here
+            self._on_record(found)
             lost = found.version if found.version < access.record.version else None
 
     async def _propose(self, args: list[bytes]) -> Reply:
-        """One attempt to replace the record: what the shard replies."""
+        """Proposes one compare-and-swap of the record, and returns the shard's reply."""
         proposal = InternalBatch(sum(map(len, args)))
         self._proposer.write(proposal, 0, args)
         await proposal.completed
         return proposal.replies[0]
 
-    async def _all_have(self, version: int) -> None:
-        """Waits until every node that there is a link to enforces this version."""
-        while not self._settled or any(self._said(peer) < version for peer in self._peers.links):
-            self._heard.clear()
-            await self._heard.wait()
+    async def _wait_for_confirmations(self, version: int) -> None:
+        """Waits until this node has persisted its record and every connected peer enforces `version`."""
+        while not self._is_durable or any(self._version_of(peer) < version for peer in self._peers.links):
+            self._progress.clear()
+            await self._progress.wait()
 
-    def _changed(self, record: SystemRecord) -> None:
-        """There may be a new record: from this node's replica, another node, or a change of its own."""
+    def _on_record(self, record: SystemRecord) -> None:
+        """Adopts and propagates a record if it is new. It comes from the replica, a peer or a local change."""
         before = self._access.record.version
-        taken = self._take(record)
-        if taken and record.version == before:
-            self._has.clear()  # who has that version may have the other one
-        if self._settled:
-            if taken:
-                self._tell_all()
-        elif not self._keeping:
-            self._keeping = True
-            self._spawn(self._keep())
+        adopted = self._adopt(record)
+        if adopted and record.version == before:
+            self._peer_versions.clear()  # peers may have confirmed the other record with this version
+        if self._is_durable:
+            if adopted:
+                self._announce_to_all()
+        elif not self._persisting:
+            self._persisting = True
+            self._spawn(self._persist())
 
-    def _take(self, record: SystemRecord) -> bool:
+    def _adopt(self, record: SystemRecord) -> bool:
         try:
             return self._access.take(record)
         except UsersError as error:
@@ -220,84 +221,84 @@ class SharedUsers:
             return False
 
     @property
-    def _settled(self) -> bool:
-        """Whether what is enforced here will be after a restart. Before that it is told to nobody."""
-        return self._replica is not None or self._kept == self._access.record
+    def _is_durable(self) -> bool:
+        """Whether the enforced record would survive a restart. It is not announced to peers until then."""
+        return self._replica is not None or self._persisted == self._access.record
 
     # -- other nodes
 
-    def _said(self, peer: str) -> int:
-        return self._has.get(peer, -1)
+    def _version_of(self, peer: str) -> int:
+        return self._peer_versions.get(peer, -1)
 
-    def _tell_all(self) -> None:
+    def _announce_to_all(self) -> None:
         for peer in self._peers.links:
-            if self._said(peer) < self._access.record.version:
-                self._say(peer)
+            if self._version_of(peer) < self._access.record.version:
+                self._announce(peer)
 
-    def _say(self, peer: str) -> None:
-        """Says what is enforced here, and what that is if the peer may not know."""
-        if self._access.known and self._settled:
+    def _announce(self, peer: str) -> None:
+        """Sends `peer` the enforced version, with the record itself if the peer may not have it."""
+        if self._access.known and self._is_durable:
             record = self._access.record
-            told = self._said(peer) >= record.version
+            told = self._version_of(peer) >= record.version
             self._peers.send(peer, (USERS_HAVE, SHARD, record.version) if told else (USERS_TELL, SHARD, *record))
 
     def link_up(self, peer: str) -> None:
-        self._has.pop(peer, None)
-        self._say(peer)
+        self._peer_versions.pop(peer, None)
+        self._announce(peer)
 
     def link_down(self, peer: str) -> None:
-        self._has.pop(peer, None)
-        self._heard.set()
+        self._peer_versions.pop(peer, None)
+        self._progress.set()
 
     def receive(self, peer: str, message: Any) -> None:
-        """Raises BadMessage: the link is to be broken."""
+        """Handles a peer's record or confirmation. Raises BadMessage, on which the caller must close the link."""
         require(message, SHAPES)
         kind, _, version, *content = message
-        self._has[peer] = version
-        self._heard.set()
+        self._peer_versions[peer] = version
+        self._progress.set()
         if kind == USERS_TELL:
             told = SystemRecord(version, *content)
-            self._changed(told)
-            self._know()
+            self._on_record(told)
+            self._mark_known()
             if told < self._access.record:
-                self._has.pop(peer, None)  # it is to be told
-            self._say(peer)
+                self._peer_versions.pop(peer, None)  # so that the peer is sent the full record
+            self._announce(peer)
 
-    async def _keep(self) -> None:
-        """Writes the copy until it is that of the newest version, and then says so to all."""
+    async def _persist(self) -> None:
+        """Writes the local file until it holds the latest record, then announces that version to all peers."""
         try:
-            while not self._settled:
+            while not self._is_durable:
                 record = self._access.record
                 await self._worker.run(functools.partial(self._write_file, record))
-                self._kept = record
+                self._persisted = record
         except OSError:
             log.exception("users_file_not_written", file=str(self._file))
             return
         finally:
-            self._keeping = False
-        self._heard.set()
+            self._persisting = False
+        self._progress.set()
         for peer in self._peers.links:
-            self._say(peer)
+            self._announce(peer)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    # -- the copy
+    # -- the local file
 
     def _read_file(self) -> None:
         try:
             data = self._file.read_bytes()
         except OSError:
             return
-        whole = len(data) >= _HEAD_BYTES + _CRC_BYTES and crc32(data) == CRC_RESIDUE
-        if not whole:
+        intact = len(data) >= _HEADER_BYTES + _CRC_BYTES and crc32(data) == CRC_RESIDUE
+        if not intact:
             log.error("users_file_damaged", file=str(self._file))
             return
         record = unpack(data[:-_CRC_BYTES])
-        if self._take(record):
-            self._kept = record
+        if self._adopt(record):
+            self._persisted = record
             self._access.know()
 
     def _write_file(self, record: SystemRecord) -> None:

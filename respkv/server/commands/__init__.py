@@ -1,11 +1,11 @@
-"""The commands about the server itself: connections, configuration, information, the cluster's map.
+"""Server commands: connections, configuration, introspection and cluster topology.
 
-Importing the package fills the command table with them. Each is a function `fn(call) -> Reply | Later`
-(`respkv.server.dispatch.call.Call`), declared with `kind="server"`; replies and error texts are those of Redis 7.0
-where Redis has the case, and where respkv differs the docstring says how.
+Importing this package registers them in the command table. Each is a function `fn(call) -> Reply | Later`
+(`respkv.server.dispatch.call.Call`), declared with `kind="server"`. Replies and error texts match Redis 7.0, and
+docstrings describe any difference.
 """
 
-from respkv.server.commands import (  # noqa: F401 - they fill the table
+from respkv.server.commands import (  # noqa: F401 - importing them registers their commands
     absent,
     acl,
     admin,

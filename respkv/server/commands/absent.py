@@ -1,5 +1,7 @@
-"""What Redis has and respkv has not: answered as Redis answers where there is none of it, or refused with a word on
-what to do instead. Tools that only ask (MODULE LIST, REPLICAOF NO ONE) are content with that.
+"""Commands for Redis features that respkv does not have.
+
+Each either replies as Redis does when the feature is unused, or returns an error that names the alternative. This is
+enough for tools that only probe, for example with MODULE LIST or REPLICAOF NO ONE.
 """
 
 from __future__ import annotations
@@ -13,17 +15,17 @@ from respkv.server.commands.containers import container, declare_help
 from respkv.server.dispatch.call import Call
 from respkv.version import REDIS_VERSION
 
-_RAFT = "respkv replicates each shard by Raft to the nodes that its configuration names (cluster.replicas)"
-_IMPORT = "`respkv import redis://HOST:PORT` copies what another server has, and follows it"
+_RAFT = "respkv replicates each shard with Raft to the configured nodes (cluster.replicas)"
+_IMPORT = "`respkv import redis://HOST:PORT` copies another server's data and follows its changes"
 _EXPORT = "`respkv export FILE` writes an RDB file"
 
 
 def _name(word: bytes) -> str:
-    """Of the command or subcommand that a client has called so."""
+    """Returns a command or subcommand name in upper case, for an error message."""
     return word.decode().upper()
 
 
-# --- replication of Redis's kind ---
+# --- Redis replication ---
 
 _PRIMARY = "(args: (host-port: host port:integer) | (no-one: NO ONE))"
 
@@ -50,7 +52,7 @@ _PRIMARY = "(args: (host-port: host port:integer) | (no-one: NO ONE))"
     deprecated="5.0.0 `REPLICAOF`",
 )
 def replicaof(call: Call) -> Reply:
-    """NO ONE is what every node is already."""
+    """Accepts only NO ONE, which changes nothing because every node already reports itself as a master."""
     if call.session.cluster_view:
         raise errors.generic("REPLICAOF not allowed in cluster mode.")
     if (call.args[1].lower(), call.args[2].lower()) == (b"no", b"one"):
@@ -93,8 +95,8 @@ def sync(call: Call) -> Reply:
     raise errors.generic(f"{_name(call.args[0])} is not supported: {_RAFT}; {_EXPORT}")
 
 
-def _migrated(args: Sequence[bytes]) -> list[bytes]:
-    """The one key, or if that is empty those behind KEYS; none if there are both."""
+def _migrate_keys(args: Sequence[bytes]) -> list[bytes]:
+    """Returns MIGRATE's keys: the key argument, or those after KEYS if it is empty. Returns none if both are given."""
     at = 6
     while at < len(args):
         word = args[at].upper()
@@ -116,10 +118,10 @@ def _migrated(args: Sequence[bytes]) -> list[bytes]:
         KeySpec(3, 0, 1, ("RW", "access", "delete")),
         KeySpec(-2, -1, 1, ("RW", "access", "delete", "incomplete"), keyword="KEYS"),
     ),
-    keys_of=_migrated,
+    keys_of=_migrate_keys,
     categories="dangerous",
     tips="nondeterministic_output",
-    summary="Refused: `DUMP` and `PTTL` read a key here, `RESTORE` writes it there",
+    summary="Refused: use `DUMP` and `PTTL` here and `RESTORE` on the target",
     complexity="O(N)",
     syntax="host port (key_or_empty_string: key | empty_string=) destination-db:integer timeout:integer "
     "[COPY@3.0.0] [REPLACE@3.0.0] [authentication: [AUTH password]@4.0.7 | "
@@ -128,15 +130,15 @@ def _migrated(args: Sequence[bytes]) -> list[bytes]:
 )
 def migrate(call: Call) -> Reply:
     raise errors.generic(
-        "MIGRATE is not supported: nodes connect to nobody but each other; read the key here with DUMP and PTTL, write "
-        "it there with RESTORE, and delete it here"
+        "MIGRATE is not supported: nodes connect only to each other; read the key here with DUMP and PTTL, write "
+        "it to the target with RESTORE, and delete it here"
     )
 
 
 # --- modules ---
 
 
-container("MODULE", group="server", since="4.0.0", summary="Look for modules: there are none")
+container("MODULE", group="server", since="4.0.0", summary="Inspect modules, which respkv does not support")
 
 
 @command(
@@ -147,7 +149,7 @@ container("MODULE", group="server", since="4.0.0", summary="Look for modules: th
     group="server",
     since="4.0.0",
     tips="nondeterministic_output_order",
-    summary="List the modules: there are none",
+    summary="List the loaded modules (always empty)",
     complexity="O(N) for N modules",
 )
 def module_list(call: Call) -> Reply:
@@ -185,13 +187,13 @@ def module_list(call: Call) -> Reply:
     syntax="name",
 )
 def module_load(call: Call) -> Reply:
-    raise errors.generic(f"MODULE {_name(call.args[1])} is not supported: modules are programs for Redis's own memory")
+    raise errors.generic(f"MODULE {_name(call.args[1])} is not supported: respkv cannot load Redis modules")
 
 
-declare_help("MODULE", "5.0.0", ("LIST", "List the modules: there are none."))
+declare_help("MODULE", "5.0.0", ("LIST", "List the loaded modules (always empty)."))
 
 
-# --- a debugger for scripts ---
+# --- the script debugger ---
 
 
 @command(
@@ -216,7 +218,7 @@ def script_debug(call: Call) -> Reply:
 # --- LOLWUT ---
 
 _COLUMNS = 64
-_MARKS = "░▒▓█"
+_SHADES = "░▒▓█"
 
 
 @command(
@@ -231,9 +233,9 @@ _MARKS = "░▒▓█"
     syntax="[VERSION version:integer]",
 )
 def lolwut(call: Call) -> Reply:
-    """The ring: 16384 slots from left to right and top to bottom, shaded by their shards."""
+    """Draws the 16384 slots from left to right and top to bottom, shaded by shard."""
     slots = call.server.router.topology.slots
     step = len(slots) // (_COLUMNS * 16)
-    shades = [_MARKS[shard % len(_MARKS)] for shard in slots[::step]]
+    shades = [_SHADES[shard % len(_SHADES)] for shard in slots[::step]]
     rows = ["".join(shades[at : at + _COLUMNS]) for at in range(0, len(shades), _COLUMNS)]
     return Verbatim(("\n".join(rows) + f"\n\nRedis ver. {REDIS_VERSION}\n").encode())

@@ -1,9 +1,8 @@
-"""ACL: who may log in, and what they may do.
+"""The ACL command: manages users and their permissions.
 
-A change is a change of the cluster's (`respkv.server.auth.users`): its reply comes when all nodes that can be reached
-enforce it, and nothing that the client sends behind it runs before. What is asked (LIST, GETUSER, ...) is answered from
-what this node enforces. LOAD and SAVE read and write the `aclfile` of this node; what LOAD finds there becomes the
-users of all nodes. The log is that of this node.
+Changes are cluster-wide (`respkv.server.auth.users`). The reply is sent when all reachable nodes enforce the change,
+and the client's later commands wait until then. Queries (LIST, GETUSER, ...) report what this node enforces. LOAD and
+SAVE use this node's `aclfile`, and LOAD applies its users to all nodes. ACL LOG is local to this node.
 """
 
 from __future__ import annotations
@@ -30,11 +29,11 @@ from respkv.server.dispatch.call import LATER, Call, Later
 log = structlog.get_logger()
 
 _BITS_MAX = 4096
-_SHOWN_ENTRIES = 10
-_FOR_ADMINS = "admin noscript loading stale"
+_DEFAULT_LOG_COUNT = 10
+_ADMIN_FLAGS = "admin noscript loading stale"
 
 
-container("ACL", group="server", since="6.0.0", summary="Manage users and what they may do")
+container("ACL", group="server", since="6.0.0", summary="Manage users and their permissions")
 
 
 @command(
@@ -44,7 +43,7 @@ container("ACL", group="server", since="6.0.0", summary="Manage users and what t
     flags="noscript loading stale",
     group="server",
     since="6.0.0",
-    summary="Tell the user of this connection",
+    summary="Return the user of this connection",
 )
 def acl_whoami(call: Call) -> Reply:
     return call.session.user.name
@@ -57,12 +56,12 @@ def acl_whoami(call: Call) -> Reply:
     flags="noscript loading stale",
     group="server",
     since="6.0.0",
-    summary="List the categories of commands, or the commands of one",
-    complexity="O(1), as the commands are always the same",
+    summary="List the ACL categories, or the commands in one",
+    complexity="O(1), as the set of commands is fixed",
     syntax="[categoryname]",
 )
 def acl_cat(call: Call) -> Reply:
-    """The commands that respkv has."""
+    """Lists the categories, or the commands of one category that respkv implements."""
     at_most(call, 3)
     if len(call.args) == 2:
         return [category.encode() for category in CATEGORIES]
@@ -79,7 +78,7 @@ def acl_cat(call: Call) -> Reply:
     flags="noscript loading stale",
     group="server",
     since="6.0.0",
-    summary="Make a random password",
+    summary="Generate a random password",
     syntax="[bits:integer]",
 )
 def acl_genpass(call: Call) -> Reply:
@@ -94,14 +93,14 @@ def acl_genpass(call: Call) -> Reply:
     return secrets.token_hex((digits + 1) // 2)[:digits].encode()
 
 
-# --- what there is ---
+# --- queries ---
 
 
 @command(
     "ACL|USERS",
     kind="server",
     arity=2,
-    flags=_FOR_ADMINS,
+    flags=_ADMIN_FLAGS,
     group="server",
     since="6.0.0",
     summary="List the names of the users",
@@ -115,7 +114,7 @@ def acl_users(call: Call) -> Reply:
     "ACL|LIST",
     kind="server",
     arity=2,
-    flags=_FOR_ADMINS,
+    flags=_ADMIN_FLAGS,
     group="server",
     since="6.0.0",
     summary="Show all users as lines of an ACL file",
@@ -129,13 +128,13 @@ def acl_list(call: Call) -> Reply:
     "ACL|GETUSER",
     kind="server",
     arity=3,
-    flags=_FOR_ADMINS,
+    flags=_ADMIN_FLAGS,
     group="server",
     since="6.0.0",
-    summary="Show what one user may do",
+    summary="Show the rules of a user",
     complexity="O(N) for N rules",
     syntax="username",
-    history=("6.2.0 Tells the patterns of channels", "7.0.0 Tells selectors, and patterns in the form of rules"),
+    history=("6.2.0 Returns channel patterns", "7.0.0 Returns selectors, and patterns in the form of rules"),
 )
 def acl_getuser(call: Call) -> Reply:
     user = call.server.access.users.get(call.args[2])
@@ -143,10 +142,10 @@ def acl_getuser(call: Call) -> Reply:
         return None
     own, *others = user.selectors
     found: dict[bytes, Reply] = {b"flags": OrderedSet(user.flags), b"passwords": list(user.passwords)}
-    return found | _described(own) | {b"selectors": [_described(selector) for selector in others]}
+    return found | _describe_selector(own) | {b"selectors": [_describe_selector(selector) for selector in others]}
 
 
-def _described(selector: Selector) -> dict[bytes, Reply]:
+def _describe_selector(selector: Selector) -> dict[bytes, Reply]:
     return {
         b"commands": selector.describe_commands(),
         b"keys": selector.describe_keys(),
@@ -158,7 +157,7 @@ def _described(selector: Selector) -> dict[bytes, Reply]:
     "ACL|DRYRUN",
     kind="server",
     arity=-4,
-    flags=_FOR_ADMINS,
+    flags=_ADMIN_FLAGS,
     group="server",
     since="7.0.0",
     summary="Check whether a user may run a command",
@@ -191,13 +190,13 @@ def acl_dryrun(call: Call) -> Reply:
     "ACL|SETUSER",
     kind="server",
     arity=-3,
-    flags=_FOR_ADMINS,
+    flags=_ADMIN_FLAGS,
     group="server",
     since="6.0.0",
-    summary="Create a user, or change what one may do",
+    summary="Create a user or change its rules",
     complexity="O(N) for N rules",
     syntax="username [rule...]",
-    history=("6.2.0 Takes patterns of channels", "7.0.0 Takes selectors, and keys only to read or only to write"),
+    history=("6.2.0 Takes channel patterns", "7.0.0 Takes selectors, and read-only or write-only key patterns"),
 )
 def acl_setuser(call: Call) -> Later:
     name, rules = call.args[2], call.args[3:]
@@ -214,7 +213,7 @@ def acl_setuser(call: Call) -> Later:
     "ACL|DELUSER",
     kind="server",
     arity=-3,
-    flags=_FOR_ADMINS,
+    flags=_ADMIN_FLAGS,
     group="server",
     since="6.0.0",
     summary="Delete users and close their connections",
@@ -225,8 +224,8 @@ def acl_deluser(call: Call) -> Later:
     names = call.args[2:]
 
     def edit(users: Users) -> tuple[Users, Reply]:
-        left = users.without(names)
-        return (left, len(users) - len(left)) if len(left) < len(users) else (users, 0)
+        remaining = users.without(names)
+        return (remaining, len(users) - len(remaining)) if len(remaining) < len(users) else (users, 0)
 
     call.server.shared_users.change(edit, call.later_exclusive())
     return LATER
@@ -247,14 +246,14 @@ def _file(call: Call) -> Path:
     "ACL|LOAD",
     kind="server",
     arity=2,
-    flags=_FOR_ADMINS,
+    flags=_ADMIN_FLAGS,
     group="server",
     since="6.0.0",
-    summary="Replace the users by those in the ACL file",
+    summary="Replace the users with those in the ACL file",
     complexity="O(N) for N users",
 )
 def acl_load(call: Call) -> Later:
-    """As in Redis, the clients of all users that there were (but `default`) are disconnected."""
+    """Replaces all users from the ACL file. As in Redis, clients of all previous users except `default` are closed."""
     access = call.server.access
     try:
         loaded = access.read_file(_file(call))
@@ -275,7 +274,7 @@ def acl_load(call: Call) -> Later:
     "ACL|SAVE",
     kind="server",
     arity=2,
-    flags=_FOR_ADMINS,
+    flags=_ADMIN_FLAGS,
     group="server",
     since="6.0.0",
     summary="Write the users to the ACL file",
@@ -293,23 +292,23 @@ def acl_save(call: Call) -> Reply:
     return OK
 
 
-# --- what was refused ---
+# --- the denial log ---
 
 
 @command(
     "ACL|LOG",
     kind="server",
     arity=-2,
-    flags=_FOR_ADMINS,
+    flags=_ADMIN_FLAGS,
     group="server",
     since="6.0.0",
-    summary="Show what was lately refused to users, or forget it",
+    summary="Show or clear the log of recently denied requests",
     complexity="O(N) for N entries",
     syntax="[operation: count:integer | RESET]",
 )
 def acl_log(call: Call) -> Reply:
     at_most(call, 3)
-    denials, count = call.server.access.denials, _SHOWN_ENTRIES
+    denials, count = call.server.access.denials, _DEFAULT_LOG_COUNT
     if len(call.args) == 3:
         if call.args[2].lower() == b"reset":
             denials.clear()
@@ -324,13 +323,13 @@ declare_help(
     ("CAT [<category>]", "List the commands of <category>, or all categories."),
     ("DELUSER <username> [<username> ...]", "Delete users and close their connections."),
     ("DRYRUN <username> <command> [<arg> ...]", "Check whether the user may run the command."),
-    ("GETUSER <username>", "Show what the user may do."),
-    ("GENPASS [<bits>]", "Make a random password of 256 bits, or of <bits>."),
+    ("GETUSER <username>", "Show the rules of the user."),
+    ("GENPASS [<bits>]", "Generate a random password of 256 bits, or of <bits>."),
     ("LIST", "Show all users as lines of an ACL file."),
-    ("LOAD", "Replace the users by those in the ACL file."),
-    ("LOG [<count> | RESET]", "Show what was lately refused to users, or forget it."),
+    ("LOAD", "Replace the users with those in the ACL file."),
+    ("LOG [<count> | RESET]", "Show or clear the log of recently denied requests."),
     ("SAVE", "Write the users to the ACL file."),
-    ("SETUSER <username> <attribute> [<attribute> ...]", "Create the user, or change what it may do."),
+    ("SETUSER <username> <attribute> [<attribute> ...]", "Create the user or change its rules."),
     ("USERS", "List the names of the users."),
-    ("WHOAMI", "Tell the user of this connection."),
+    ("WHOAMI", "Return the user of this connection."),
 )

@@ -1,8 +1,8 @@
 """TIME, ROLE, FAILOVER and SHUTDOWN; SAVE, BGSAVE, BGREWRITEAOF and LASTSAVE.
 
-With `appendfsync always` there is nothing to save: every write that was answered is on the disks of a majority.
-Otherwise SAVE has this node's journal synced before it answers, and BGSAVE has it synced soon. BGREWRITEAOF merges data
-files, for smaller gains than those for which that is done anyhow.
+With `appendfsync always` there is nothing to save: every acknowledged write is on disk on a majority of replicas.
+Otherwise SAVE syncs this node's journal before it replies, and BGSAVE starts a sync. BGREWRITEAOF merges data files,
+including those with too little garbage for an automatic merge.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from respkv.server.dispatch.call import LATER, Call, Later
 
 _POLL_S = 0.005
 
-_tasks: set[asyncio.Task[None]] = set()  # the loop itself does not keep them
+_tasks: set[asyncio.Task[None]] = set()  # the event loop holds only weak references to tasks
 
 
 @command(
@@ -30,11 +30,11 @@ _tasks: set[asyncio.Task[None]] = set()  # the loop itself does not keep them
     flags="fast loading stale",
     group="server",
     since="2.6.0",
-    summary="Tell the time of this node",
+    summary="Return the time of this node",
     tips="nondeterministic_output",
 )
 def time_(call: Call) -> Reply:
-    """This node's own clock; expiry goes by the clock of a shard's leader."""
+    """Returns this node's clock. Expiry uses the clock of the shard's leader, which may differ."""
     seconds, microseconds = divmod(time.time_ns() // 1000, 1_000_000)
     return [b"%d" % seconds, b"%d" % microseconds]
 
@@ -47,10 +47,10 @@ def time_(call: Call) -> Reply:
     group="server",
     since="2.8.12",
     categories="admin dangerous",
-    summary="Answer `master`, as every node serves all keys",
+    summary="Return `master`, as every node serves all keys",
 )
 def role(call: Call) -> Reply:
-    """Always a master without replicas: INFO raft tells what each shard's replica is."""
+    """Always reports a master without replicas. INFO raft shows the node's role in each shard."""
     return [b"master", sum(replica.group.applied for replica in call.server.replicas), []]
 
 
@@ -61,12 +61,15 @@ def role(call: Call) -> Reply:
     flags="admin noscript stale",
     group="server",
     since="6.2.0",
-    summary="Have other nodes lead the shards that this one leads",
+    summary="Transfer leadership of this node's shards to other nodes",
     syntax="[TO (target: host port:integer [FORCE])] [ABORT] [TIMEOUT milliseconds:integer]",
 )
 def failover(call: Call) -> Reply:
-    """As before a stop, but this node may lead again later. It takes a moment, for which commands wait; if the other
-    node does not take over, this one goes on: so there is nothing to abort, and no need of a time."""
+    """Transfers leadership of this node's shards, as a shutdown does, except that the node may lead again later.
+
+    Commands wait during the brief transfer. If the other node does not take over, this one remains leader, so there is
+    never anything to ABORT and TIMEOUT has no effect.
+    """
     words, server = iter(call.args[1:]), call.server
     target, options = None, set[bytes]()
     for word in words:
@@ -114,9 +117,9 @@ def failover(call: Call) -> Reply:
     history=("7.0.0 Takes `ABORT`, `FORCE` and `NOW`",),
 )
 def shutdown(call: Call) -> Reply | Later:
-    """Stops the node in order. As nothing is ever unsaved, the options change nothing; there is nothing to abort.
+    """Stops the node gracefully. No data is ever unsaved, so the options have no effect and there is nothing to abort.
 
-    No reply, as in Redis: the connection closes when the node has stopped.
+    As in Redis there is no reply: the connection closes when the node has stopped.
     """
     options = {option.upper() for option in call.args[1:]}
     if not options <= {b"SAVE", b"NOSAVE", b"NOW", b"FORCE", b"ABORT"} or {b"SAVE", b"NOSAVE"} <= options:
@@ -155,10 +158,10 @@ def save(call: Call) -> Reply | Later:
 
 async def _answer_when_synced(journal: Journal, sequence: int, answer: Callable[[Reply], None]) -> None:
     try:
-        while journal.synced < sequence:  # noqa: ASYNC110 - the journal tells its shards, and nobody else
+        while journal.synced < sequence:  # noqa: ASYNC110 - the journal notifies only its shards
             await asyncio.sleep(_POLL_S)
     except asyncio.CancelledError:
-        answer(errors.generic("the node stops"))
+        answer(errors.generic("the node is stopping"))
         raise
     answer(OK)
 
@@ -170,7 +173,7 @@ async def _answer_when_synced(journal: Journal, sequence: int, answer: Callable[
     flags="admin noscript no_async_loading",
     group="server",
     since="1.0.0",
-    summary="Start to sync this node's journal to disk",
+    summary="Start syncing this node's journal to disk",
     syntax="[SCHEDULE@3.2.2]",
     history=("3.2.2 Takes `SCHEDULE`",),
 )
@@ -188,7 +191,7 @@ def bgsave(call: Call) -> Reply:
     flags="admin noscript no_async_loading",
     group="server",
     since="1.0.0",
-    summary="Start to merge this node's data files, to free the room of what is no longer in use",
+    summary="Start merging this node's data files to reclaim disk space",
 )
 def bgrewriteaof(call: Call) -> Reply:
     for replica in call.server.replicas:
@@ -204,7 +207,7 @@ def bgrewriteaof(call: Call) -> Reply:
     group="server",
     since="1.0.0",
     categories="admin dangerous",
-    summary="Tell up to when all writes are on this node's disk",
+    summary="Return the time up to which all writes are on this node's disk",
     tips="nondeterministic_output",
 )
 def lastsave(call: Call) -> Reply:

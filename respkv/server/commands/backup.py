@@ -1,8 +1,7 @@
-"""BACKUP: the data files of one shard as of one moment, for `respkv export`.
+"""BACKUP: reads a point-in-time snapshot of one shard's data files, for `respkv export`.
 
-A snapshot belongs to the connection that has begun it, and ends with that. Writes and merges go on beside it.
-
-Only the shard's leader takes a snapshot, which holds every write that was acknowledged before BACKUP BEGIN. The user
+A snapshot belongs to the connection that began it, and is released when that closes. Writes and merges continue
+meanwhile. Only the shard's leader takes a snapshot, which holds every write acknowledged before BACKUP BEGIN. The user
 needs read access to all keys (`respkv.acl.selector`).
 """
 
@@ -21,7 +20,7 @@ from respkv.shard.replica.replica import Replica
 from respkv.system import platform
 
 PIECE_BYTES = 256 << 10
-AHEAD_BYTES = 2 << 20  # that the disk may fetch meanwhile, so that nobody has to wait for the next pieces
+AHEAD_BYTES = 2 << 20  # prefetched, so that reading the next chunks does not block the event loop
 
 
 @command(
@@ -31,7 +30,7 @@ AHEAD_BYTES = 2 << 20  # that the disk may fetch meanwhile, so that nobody has t
     flags="admin noscript no_multi",
     group="server",
     since="7.4.0",
-    summary="Read the files of a shard as of one moment",
+    summary="Read a point-in-time snapshot of a shard's data files",
 )
 def backup(call: Call) -> Reply:
     raise errors.unknown_subcommand(call.args[0], call.args[1])
@@ -44,7 +43,7 @@ def backup(call: Call) -> Reply:
     flags="admin noscript no_multi",
     group="server",
     since="7.4.0",
-    summary="Tell which files a shard has, and how long each is",
+    summary="Take a snapshot of a shard and list its files with their lengths",
     syntax="shard:integer",
 )
 def backup_begin(call: Call) -> Reply | Later:
@@ -62,7 +61,7 @@ def backup_begin(call: Call) -> Reply | Later:
                 answer(_not_leader(replica))
             else:
                 answer(_take_snapshot(call, replica))
-        except Exception as fault:  # noqa: BLE001 - logged by `failed`
+        except Exception as fault:  # noqa: BLE001 - logged by `internal_error`
             answer(internal_error(call.connection, call.args, fault))
 
     # Once a linearizable read has been answered here, the data files hold every write acknowledged before it.
@@ -97,13 +96,13 @@ def _take_snapshot(call: Call, replica: Replica) -> Reply:
     flags="admin noscript no_multi",
     group="server",
     since="7.4.0",
-    summary="Read a piece of a file",
+    summary="Read a chunk of a snapshot file",
     syntax="file:integer offset:integer",
 )
 def backup_read(call: Call) -> Reply:
     snapshot, number, offset = call.server.snapshots.get(call.session.id), integer(call.args[2]), integer(call.args[3])
     if snapshot is None:
-        raise errors.generic("no backup was begun")
+        raise errors.generic("no backup is in progress; send BACKUP BEGIN first")
     if not (0 <= number < len(snapshot.files) and offset >= 0):
         raise errors.generic("no such file")
     file = snapshot.files[number]
@@ -121,7 +120,7 @@ def backup_read(call: Call) -> Reply:
     flags="admin noscript no_multi",
     group="server",
     since="7.4.0",
-    summary="Let go of the files",
+    summary="Release the snapshot",
 )
 def backup_end(call: Call) -> Reply:
     snapshot = call.server.snapshots.pop(call.session.id, None)

@@ -1,4 +1,4 @@
-"""CLIENT: who is connected, what they call themselves, how to hold them back or get rid of them; and MONITOR."""
+"""CLIENT, which inspects, names, pauses and closes connections, and MONITOR."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.session.session import REPLY_OFF, REPLY_ON, REPLY_SKIP, command_name
 
 _ADMIN = "admin loading stale noscript"
-_MORE_FILTERS = "9.0.0 Takes more filters, and `NOT-` before the word of a filter"
+_MORE_FILTERS = "9.0.0 Takes more filters, and the `NOT-` prefix to negate one"
 
 
 container(
-    "CLIENT", group="connection", group_category=False, since="2.4.0", summary="Look at connections and control them"
+    "CLIENT", group="connection", group_category=False, since="2.4.0", summary="Inspect and manage client connections"
 )
 
 
@@ -37,7 +37,7 @@ container(
     flags="loading stale noscript",
     group="connection",
     since="5.0.0",
-    summary="Tell the ID of this connection",
+    summary="Return the ID of this connection",
 )
 def client_id(call: Call) -> Reply:
     return call.session.id
@@ -50,7 +50,7 @@ def client_id(call: Call) -> Reply:
     flags="loading stale noscript",
     group="connection",
     since="2.6.9",
-    summary="Tell the name of this connection",
+    summary="Return the name of this connection",
 )
 def client_getname(call: Call) -> Reply:
     return call.session.name or None
@@ -82,7 +82,7 @@ def client_setname(call: Call) -> Reply:
     syntax="(attr: LIB-NAME libname | LIB-VER libver)",
 )
 def client_setinfo(call: Call) -> Reply:
-    """As Redis 7.2 has it: clients send it when they connect."""
+    """Implements the Redis 7.2 command, which client libraries send when they connect."""
     _, _, option, value = call.args
     attribute = {b"LIB-NAME": "lib_name", b"LIB-VER": "lib_version"}.get(option.upper())
     if attribute is None:
@@ -101,11 +101,11 @@ def client_setinfo(call: Call) -> Reply:
     flags="loading stale noscript",
     group="connection",
     since="8.0.0",
-    summary="Hear what this client can do, which changes nothing",
+    summary="Declare client capabilities, which are ignored",
     syntax="capability...",
 )
 def client_capa(call: Call) -> Reply:
-    """Clients of Valkey tell that they follow `-REDIRECT`, which no node ever answers here."""
+    """Ignores the capabilities. Valkey clients announce that they follow `-REDIRECT`, which respkv never sends."""
     return OK
 
 
@@ -152,12 +152,12 @@ def client_info(call: Call) -> Reply:
     "[ID (id: client-id:integer...)@6.2.0] [USER username]@8.1.0 [ADDR ip:port]@8.1.0 "
     f"[LADDR ip:port]@8.1.0 [SKIPME yes/no]@8.1.0 [MAXAGE maxage:integer]@8.1.0 {FILTERS}",
     history=(
-        "2.8.12 Tells `id`",
+        "2.8.12 Returns `id`",
         "5.0.0 Takes `TYPE`",
-        "6.0.0 Tells `user`",
-        "6.2.0 Takes `ID`; tells `laddr`, `redir`, `argv-mem` and `tot-mem`",
-        "7.0.0 Tells `multi-mem`, `rbs`, `rbp` and `resp`",
-        "7.0.3 Tells `ssub`",
+        "6.0.0 Returns `user`",
+        "6.2.0 Takes `ID`; returns `laddr`, `redir`, `argv-mem` and `tot-mem`",
+        "7.0.0 Returns `multi-mem`, `rbs`, `rbp` and `resp`",
+        "7.0.3 Returns `ssub`",
         "8.1.0 Takes all filters of `CLIENT KILL`",
         _MORE_FILTERS,
     ),
@@ -170,7 +170,7 @@ def client_list(call: Call) -> Reply:
 def _listing(call: Call, connections: Iterable[Connection]) -> Verbatim:
     now, listed = Clock.now(), list(connections)
     lines = [
-        line_of(call.server.router, c, now, command_name(call.args), _with_running(call, held))
+        line_of(call.server.router, c, now, command_name(call.args), _with_current_command(call, held))
         if c is call.connection
         else line_of(call.server.router, c, now, c.session.last_command, held)
         for c, held in zip(listed, call.server.clients.buffers(listed), strict=True)
@@ -178,9 +178,11 @@ def _listing(call: Call, connections: Iterable[Connection]) -> Verbatim:
     return Verbatim(b"".join(line + b"\n" for line in lines))
 
 
-def _with_running(call: Call, held: Buffers) -> Buffers:
-    """With what was read together with the command that is being run, of which Redis's buffer is not rid until it is
-    over, and the replies to what was before it."""
+def _with_current_command(call: Call, held: Buffers) -> Buffers:
+    """Adds the executing command, its pipeline and the earlier replies of that pipeline to the buffer sizes.
+
+    Redis reports these too, because they stay in its buffers until the command ends.
+    """
     return held._replace(
         query=held.query + call.batch.size,
         arguments=held.arguments + sum(map(len, call.args)),
@@ -206,7 +208,7 @@ def _with_running(call: Call, held: Buffers) -> Buffers:
         "2.8.12 Takes several filters",
         "2.8.12 Takes `ID`",
         "3.2.0 Takes `TYPE MASTER`",
-        "5.0.0 Takes `TYPE REPLICA` beside `TYPE SLAVE`",
+        "5.0.0 Takes `TYPE REPLICA` as well as `TYPE SLAVE`",
         "6.2.0 Takes `LADDR`",
         "7.4.0 Takes `MAXAGE`",
         _MORE_FILTERS,
@@ -227,7 +229,7 @@ def client_kill(call: Call) -> Reply:
 
 
 def _kill(call: Call, connection: Connection) -> None:
-    """The client that asks still gets its reply."""
+    """Closes a connection. If it is the caller's own, the reply is sent first."""
     if connection is call.connection:
         connection.close_after_replies()
     else:
@@ -241,12 +243,12 @@ def _kill(call: Call, connection: Connection) -> None:
     flags=_ADMIN,
     group="connection",
     since="2.9.50",
-    summary="Hold back commands for a while",
+    summary="Pause client commands for a given time",
     syntax="timeout:integer [mode: WRITE | ALL]@6.2.0",
     history=("6.2.0 Takes `WRITE` and `ALL`",),
 )
 def client_pause(call: Call) -> Reply | Later:
-    """In the standalone view for all nodes, as it looks like one server; in the cluster view for this node."""
+    """Pauses all nodes in the standalone view, which presents one server, and only this node in the cluster view."""
     args, pause = call.args, call.server.pause
     at_most(call, 4)
     mode = args[3].upper() if len(args) == 4 else b"ALL"
@@ -257,7 +259,7 @@ def client_pause(call: Call) -> Reply | Later:
         raise errors.generic("timeout is negative")
     milliseconds = min(milliseconds, INT_MAX >> 2)
     pause.begin(milliseconds / 1000, everything=mode == b"ALL")
-    return _tell_all(call, milliseconds or 1, everything=mode == b"ALL")
+    return _pause_peers(call, milliseconds or 1, everything=mode == b"ALL")
 
 
 @command(
@@ -268,14 +270,14 @@ def client_pause(call: Call) -> Reply | Later:
     group="connection",
     since="6.2.0",
     summary="End CLIENT PAUSE",
-    complexity="O(N) for N clients that wait",
+    complexity="O(N) for N paused clients",
 )
 def client_unpause(call: Call) -> Reply | Later:
     call.server.pause.end()
-    return _tell_all(call, 0, everything=False)
+    return _pause_peers(call, 0, everything=False)
 
 
-def _tell_all(call: Call, milliseconds: int, *, everything: bool) -> Reply | Later:
+def _pause_peers(call: Call, milliseconds: int, *, everything: bool) -> Reply | Later:
     if call.session.cluster_view or call.server.messaging.alone:
         return OK
     answer = call.later()
@@ -314,7 +316,7 @@ def client_reply(call: Call) -> Reply | Later:
     flags=_ADMIN,
     group="connection",
     since="5.0.0",
-    summary="Wake a blocked client",
+    summary="Unblock a blocked client",
     complexity="O(log N) for N connections",
     syntax="client-id:integer [timeout_error: TIMEOUT | ERROR]",
 )
@@ -338,11 +340,11 @@ def client_unblock(call: Call) -> Reply:
     flags="loading stale noscript",
     group="connection",
     since="7.2.0",
-    summary="Set a mode that only CLIENT LIST shows",
+    summary="Set the no-touch flag, which only affects CLIENT LIST",
     syntax="(enabled: ON | OFF)",
 )
 def client_no_touch(call: Call) -> Reply:
-    """As Redis 7.2 has it. Reads never change how idle a key is here, so there is nothing to refrain from."""
+    """Sets the Redis 7.2 flag. It has no effect, because reads do not change a key's idle time."""
     call.session.no_touch = choice(call.args[2], b"ON", b"OFF")
     return OK
 
@@ -358,7 +360,7 @@ def client_no_touch(call: Call) -> Reply:
     complexity="",
 )
 def monitor(call: Call) -> Reply | Later:
-    """Shows what the clients of this node run, in both views. As in Redis, who monitors already gets no reply."""
+    """Streams the commands of this node's clients, in both views. As in Redis, a repeated MONITOR gets no reply."""
     if call.in_transaction:
         raise errors.generic("MONITOR isn't allowed for DENY BLOCKING client")
     if call.session.monitors:
@@ -368,40 +370,40 @@ def monitor(call: Call) -> Reply | Later:
 
 
 _KILL = (
-    "Close the connections to which all of these apply:\n"
+    "Close the connections that match all of these filters:\n"
     "* ADDR <ip:port>\n  The client has this address.\n"
     "* ID <client-id>\n  The connection has this ID.\n"
     "* LADDR <ip:port>\n  The client has connected to this address.\n"
     "* TYPE (NORMAL|MASTER|REPLICA|PUBSUB)\n  The client is of this type.\n"
-    "* USER <username>\n  The client has logged in as this user.\n"
-    "* MAXAGE <seconds>, IDLE <seconds>\n  It has been connected, or idle, for so long.\n"
+    "* USER <username>\n  The client is authenticated as this user.\n"
+    "* MAXAGE <seconds>, IDLE <seconds>\n  The client has been connected, or idle, for at least this long.\n"
     "* NAME, LIB-NAME, LIB-VER, DB, IP <value>\n  LIST shows this value.\n"
     "* FLAGS <flags>\n  LIST shows all of these flags.\n"
-    "* SKIPME (YES|NO)\n  Whether to spare this connection: yes, if it is not given.\n"
-    "All but MAXAGE, IDLE and SKIPME may have NOT- before them, such as NOT-NAME."
+    "* SKIPME (YES|NO)\n  Whether to skip the calling connection (default: YES).\n"
+    "The prefix NOT-, as in NOT-NAME, negates any filter except MAXAGE, IDLE and SKIPME."
 )
 declare_help(
     "CLIENT",
     "5.0.0",
-    ("CAPA <capability> [<capability> ...]", "Hear what this client can do, which changes nothing."),
+    ("CAPA <capability> [<capability> ...]", "Declare client capabilities, which are ignored."),
     ("CACHING (YES|NO)", "Choose whether the keys of the next command are tracked, after OPTIN or OPTOUT."),
-    ("GETREDIR", "Tell which client gets the invalidations for this one."),
-    ("GETNAME", "Tell the name of this connection."),
-    ("ID", "Tell the ID of this connection."),
+    ("GETREDIR", "Return the ID of the client that receives this connection's invalidations."),
+    ("GETNAME", "Return the name of this connection."),
+    ("ID", "Return the ID of this connection."),
     ("INFO", "Describe this connection."),
     ("KILL <ip:port>", "Close the connection of the client with this address."),
     ("KILL <option> <value> [<option> <value> [...]]", _KILL),
     ("LIST [<option> <value> [...]]", "Describe the connections to this node, or those that KILL would close."),
     ("UNPAUSE", "End PAUSE."),
-    ("PAUSE <timeout> [WRITE|ALL]", "Hold back writes, or all commands, for <timeout> milliseconds."),
-    ("REPLY (ON|OFF|SKIP)", "Choose whether this connection gets replies; SKIP leaves out the next one."),
-    ("UNBLOCK <clientid> [TIMEOUT|ERROR]", "Wake a blocked client as if its time were over, or with an error."),
+    ("PAUSE <timeout> [WRITE|ALL]", "Pause writes, or all commands, for <timeout> milliseconds."),
+    ("REPLY (ON|OFF|SKIP)", "Choose whether this connection gets replies; SKIP suppresses the next one."),
+    ("UNBLOCK <clientid> [TIMEOUT|ERROR]", "Unblock a blocked client as if it had timed out, or with an error."),
     (
         "TRACKING (ON|OFF) [REDIRECT <id>] [BCAST] [PREFIX <prefix> [...]]\n         [OPTIN] [OPTOUT] [NOLOOP]",
-        "Switch client-side caching on or off.",
+        "Enable or disable client-side caching.",
     ),
-    ("TRACKINGINFO", "Show how the keys of this connection are tracked."),
-    ("NO-TOUCH (ON|OFF)", "Set a mode that only LIST shows."),
+    ("TRACKINGINFO", "Show the tracking settings of this connection."),
+    ("NO-TOUCH (ON|OFF)", "Set the no-touch flag, which only affects LIST."),
     ("NO-EVICT (ON|OFF)", "Choose whether this connection may be closed to free memory."),
     ("SETINFO (LIB-NAME|LIB-VER) <value>", "Set the name or version of the client library."),
     ("SETNAME <name>", "Name this connection."),

@@ -1,5 +1,6 @@
-"""Which connections CLIENT LIST and CLIENT KILL are about: a word and a value for each thing that must be so, as Valkey
-has them; with `NOT-` before the word, for what must not.
+"""The filters of CLIENT LIST and CLIENT KILL.
+
+As in Valkey, each filter is a keyword and a value, and the prefix `NOT-` negates it.
 """
 
 from __future__ import annotations
@@ -14,14 +15,14 @@ from respkv.server.clients.connection import Connection
 from respkv.server.commands.client_lines import flags_of
 from respkv.server.dispatch.call import Call
 
-Test = Callable[[Connection], bool]
+Predicate = Callable[[Connection], bool]
 
 _TYPES: Final = {
     b"normal": "normal", b"master": "master", b"primary": "master", b"replica": "replica", b"slave": "replica",
     b"pubsub": "pubsub",
 }  # fmt: skip
-_FLAGS: Final = frozenset("AbBcdeEiIMNOPrRStTuUx")  # Redis's letters, whether there are such clients here or not
-_TEXTS: Final[dict[bytes, Callable[[Connection], bytes]]] = {
+_FLAGS: Final = frozenset("AbBcdeEiIMNOPrRStTuUx")  # all of Redis's flags, including those that respkv never sets
+_STRING_FIELDS: Final[dict[bytes, Callable[[Connection], bytes]]] = {
     b"ADDR": lambda connection: connection.session.address.encode(),
     b"LADDR": lambda connection: connection.session.local_address.encode(),
     b"IP": lambda connection: connection.session.address.rpartition(":")[0].encode(),
@@ -35,13 +36,15 @@ SYNTAX: Final = (
     "[NAME name]@9.0.0 [IDLE idle:integer]@9.0.0 [FLAGS flags]@9.0.0 [LIB-NAME lib-name]@9.0.0 "
     "[LIB-VER lib-ver]@9.0.0 [DB db:integer]@9.0.0 [IP ip]@9.0.0"
 )
-"""The filters that LIST and KILL have got together."""
+"""The syntax of the filters that CLIENT LIST and CLIENT KILL both gained in Valkey 9.0."""
 
 
 def chosen(call: Call, words: Sequence[bytes], *, skip_me: bool, id_of: Callable[[bytes], int]) -> list[Connection]:
-    """The connections to this node to which all of `words` apply; of a kind the last one counts. `skip_me`: not this
-    one, unless SKIPME says otherwise. `id_of` reads an ID. Raises RespError."""
-    tests: dict[bytes, Test] = {}
+    """Returns this node's connections that match all filters in `words`. Of a repeated filter, the last one applies.
+
+    `skip_me` is the default for SKIPME, and `id_of` parses a client id. Raises RespError for an invalid filter.
+    """
+    predicates: dict[bytes, Predicate] = {}
     at = 0
     while at < len(words):
         option = words[at].upper()
@@ -52,37 +55,37 @@ def chosen(call: Call, words: Sequence[bytes], *, skip_me: bool, id_of: Callable
             skip_me = choice(values[0], b"YES", b"NO")
         elif option in (b"ID", b"NOT-ID"):
             values = _ids(words[at + 1 :])
-            tests[option] = _by_id(set(map(id_of, values)))
+            predicates[option] = _by_id(set(map(id_of, values)))
         else:
             kind = option.removeprefix(b"NOT-")
             if kind in (b"MAXAGE", b"IDLE") and kind != option:
                 raise errors.syntax()
-            tests[option] = _test(call, kind, values[0])
+            predicates[option] = _predicate(call, kind, values[0])
         at += 1 + len(values)
-    found = [connection for connection in call.server.clients.values() if _applies(tests, connection)]
+    found = [connection for connection in call.server.clients.values() if _matches(predicates, connection)]
     return [connection for connection in found if not (skip_me and connection is call.connection)]
 
 
-def _applies(tests: dict[bytes, Test], connection: Connection) -> bool:
-    return all(test(connection) != option.startswith(b"NOT-") for option, test in tests.items())
+def _matches(predicates: dict[bytes, Predicate], connection: Connection) -> bool:
+    return all(predicate(connection) != option.startswith(b"NOT-") for option, predicate in predicates.items())
 
 
 def _ids(words: Sequence[bytes]) -> Sequence[bytes]:
-    """The first word and the numbers behind it."""
+    """Returns the values of an ID filter: the first word and the numbers that follow it."""
     end = next((at for at, word in enumerate(words) if at and not word.isdigit()), len(words))
     return words[:end]
 
 
-def _by_id(wanted: set[int]) -> Test:
+def _by_id(wanted: set[int]) -> Predicate:
     return lambda connection: connection.session.id in wanted
 
 
-def _test(call: Call, option: bytes, value: bytes) -> Test:
-    """Raises RespError."""
-    if option in _TEXTS:
+def _predicate(call: Call, option: bytes, value: bytes) -> Predicate:
+    """Returns the predicate for one filter. Raises RespError for an unknown filter or an invalid value."""
+    if option in _STRING_FIELDS:
         if option == b"USER" and value not in call.server.access.users:
             raise errors.generic(f"No such user '{errors.quoted(value)}'")
-        text_of = _TEXTS[option]
+        text_of = _STRING_FIELDS[option]
         return lambda connection: text_of(connection) == value
     if option == b"TYPE":
         return _by_type(value)
@@ -99,16 +102,16 @@ def _test(call: Call, option: bytes, value: bytes) -> Test:
     raise errors.syntax()
 
 
-def _by_type(name: bytes) -> Test:
-    """Subscribers are `pubsub`, all others `normal`; there are no others."""
+def _by_type(name: bytes) -> Predicate:
+    """Returns the predicate for TYPE. Subscribers have the type `pubsub`, and all other clients `normal`."""
     if name.lower() not in _TYPES:
         raise errors.generic(f"Unknown client type '{errors.quoted(name)}'")
     wanted = _TYPES[name.lower()]
     return lambda connection: wanted == ("normal" if connection.session.subscriptions is None else "pubsub")
 
 
-def _by_time(name: str, text: bytes) -> Test:
-    """For so many seconds at least connected, or idle."""
+def _by_time(name: str, text: bytes) -> Predicate:
+    """Returns the predicate for MAXAGE or IDLE: connected, or idle, for at least the given number of seconds."""
     seconds = integer_else(text, f"{name} is not an integer or out of range")
     if seconds < 1:
         raise errors.generic(f"{name} should be greater than 0")
@@ -119,7 +122,7 @@ def _by_time(name: str, text: bytes) -> Test:
 
 
 def choice(word: bytes, yes: bytes, no: bytes) -> bool:
-    """Raises RespError for another word."""
+    """Returns True if `word` is `yes` and False if it is `no`, ignoring case. Raises a syntax error otherwise."""
     if word.upper() not in (yes, no):
         raise errors.syntax()
     return word.upper() == yes

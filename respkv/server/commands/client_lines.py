@@ -1,4 +1,4 @@
-"""A client as CLIENT LIST describes it."""
+"""Formats a client as a line of CLIENT LIST."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from respkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL
 
 
 def client_line(clients: ClientRegistry, router: SlotRouter, connection: Connection, command: str) -> bytes:
-    """What CLIENT LIST tells of a client that runs `command`, without the end of the line."""
+    """Returns the CLIENT LIST line, without a newline, of a client that is executing `command`."""
     [held] = clients.buffers([connection])
     return line_of(router, connection, Clock.now(), command, held)
 
 
 def line_of(router: SlotRouter, connection: Connection, now: float, last_command: str, held: Buffers) -> bytes:
-    """One client as Redis 7.0 shows it, with the library's name and version as 7.2 adds them.
+    """Formats one client as Redis 7.0 does, plus the library name and version that Redis 7.2 adds.
 
-    No buffer here is larger than what is in it: nothing of `qbuf` is free, and `rbs` and `rbp` are what `obl` is.
-    `tot-mem` is what is buffered, without the few KiB that a client takes anyhow.
+    Buffers have no spare capacity, so `qbuf-free` is 0, and `rbs` and `rbp` equal `obl`. `tot-mem` counts buffered data
+    only, without the few KiB of fixed overhead per client.
     """
     session = connection.session
     names = session.subscriptions.names if session.subscriptions is not None else ((), (), ())
@@ -64,9 +64,9 @@ def line_of(router: SlotRouter, connection: Connection, now: float, last_command
 
 
 def flags_of(router: SlotRouter, connection: Connection) -> str:
-    """In Redis's letters and order."""
+    """Returns the client's flags, with Redis's letters and in Redis's order."""
     session, tracker = connection.session, connection.session.tracker
-    holds = {
+    flags = {
         "O": session.monitors,
         "P": session.subscriptions is not None,
         "x": session.transaction is not None,
@@ -81,11 +81,11 @@ def flags_of(router: SlotRouter, connection: Connection) -> str:
         "e": session.no_evict,
         "T": session.no_touch,
     }
-    return "".join(letter for letter, on in holds.items() if on)
+    return "".join(letter for letter, on in flags.items() if on)
 
 
 def _is_dirty(router: SlotRouter, connection: Connection) -> bool:
-    """Whether a watched key is known here to have changed: where this node holds no replica, that is never."""
+    """Returns whether a watched key has changed in a local replica. Keys without a local replica are not checked."""
     for key, watched in connection.session.watched.items():
         proposer = router.proposer_of(client_key(key)[1])
         machine = proposer.machine

@@ -1,13 +1,12 @@
-"""CLUSTER: the map as clients of a Redis Cluster read it. Both views answer it.
+"""CLUSTER: the topology as Redis Cluster clients expect it. Both views support this command.
 
-To such a client every node is a master of the slots whose shards it leads at this moment, as far as this node knows;
-who leads several shards has all their slots, who leads none is shown as a replica of a node that leads one of its
-shards. A node is one or the other: clients that see it as a master here and as a replica there take it for a replica,
-and leave it out when they add up DBSIZE or SCAN over masters. Only CLUSTER SHARDS tells all replicas of each shard. The
-addresses told are those of the cluster view (`respkv.server.host.endpoints`). While a shard has no leader, a node where
-commands wait for the next one stands in its place, and the state is `fail`.
+A node is shown as the master of the slots of all shards that it currently leads, as far as this node knows. A node that
+leads none is shown as a replica of a node that leads one of its shards. No node is shown as both, because clients would
+treat it as a replica and skip it when they run DBSIZE or SCAN on all masters. Only CLUSTER SHARDS lists every replica
+of each shard. The addresses are those of the cluster view (`respkv.server.host.endpoints`). While a shard has no
+leader, the state is `fail`, and the master shown is a node on which commands wait for the election.
 
-Slots and nodes are placed by respkv itself: the subcommands that would move them are refused.
+respkv assigns slots and nodes itself, so the subcommands that would change them return an error.
 """
 
 from __future__ import annotations
@@ -29,11 +28,11 @@ ONLINE: Final = b"online"
 container("CLUSTER", group="cluster", since="3.0.0", summary="Describe the cluster")
 
 
-# --- the map ---
+# --- topology ---
 
 
 def _led_by(server: CommandContext) -> dict[str, list[Shard]]:
-    """Node id to the shards that it leads; only nodes that lead."""
+    """Maps the id of each node that leads shards to those shards."""
     found: dict[str, list[Shard]] = {}
     for shard in server.router.topology.shards:
         found.setdefault(server.router.owner(shard), []).append(shard)
@@ -41,7 +40,7 @@ def _led_by(server: CommandContext) -> dict[str, list[Shard]]:
 
 
 def _ranges(server: CommandContext, shards: list[Shard]) -> list[tuple[int, int]]:
-    """The slots of several shards as ascending ranges (first, last), adjoining ones joined."""
+    """Returns the slots of `shards` as ascending (first, last) ranges, with adjacent ranges merged."""
     joined: list[tuple[int, int]] = []
     for first, last in sorted(pair for shard in shards for pair in server.router.topology.ranges(shard.id)):
         if joined and joined[-1][1] == first - 1:
@@ -61,7 +60,7 @@ def _ranges(server: CommandContext, shards: list[Shard]) -> list[tuple[int, int]
     summary="List ranges of slots with the nodes that serve them",
     tips="nondeterministic_output",
     complexity="O(N) for N nodes",
-    history=("4.0.0 Tells the IDs of nodes", "7.0.0 Tells further addresses of nodes"),
+    history=("4.0.0 Returns the IDs of nodes", "7.0.0 Returns additional addresses of nodes"),
     deprecated="7.0.0 `CLUSTER SHARDS`",
 )
 def cluster_slots(call: Call) -> Reply:
@@ -83,7 +82,7 @@ def _slot_node(call: Call, name: str) -> Reply:
 
 
 def _endpoint(call: Call, name: str) -> Endpoint:
-    """Where this client finds node `name`."""
+    """Returns the endpoint at which the calling client can reach node `name`."""
     return call.server.endpoints.of(name, call.session)
 
 
@@ -99,7 +98,7 @@ def _endpoint(call: Call, name: str) -> Endpoint:
     complexity="O(N) for N nodes",
 )
 def cluster_shards(call: Call) -> Reply:
-    """One entry for each shard, in their order. A node is in the entry of every shard that it holds."""
+    """Returns one entry per shard, in order. A node appears in the entry of every shard that it has a replica of."""
     server = call.server
     return [
         {
@@ -127,18 +126,18 @@ def _shard_node(call: Call, shard: Shard, name: str) -> Reply:
 
 
 def _health(server: CommandContext, shard: Shard, name: str) -> bytes:
-    """`fail`: this node cannot reach it. `loading`: its replica of the shard lacks some of what it had acknowledged."""
+    """Returns `fail` for an unreachable node, `loading` if its replica is recovering lost data, else `online`."""
     if not server.router.is_reachable(name):
         return b"fail"
     group = server.proposers[shard.id].group
-    if group is None:  # only those that have a replica hear how the others are
+    if group is None:  # only nodes with a replica know the state of the other replicas
         return ONLINE
-    is_whole = group.votes if name == server.node else name not in group.learners
-    return ONLINE if is_whole else b"loading"
+    is_voter = group.votes if name == server.node else name not in group.learners
+    return ONLINE if is_voter else b"loading"
 
 
 def _offset(server: CommandContext, shard: Shard, name: str) -> int:
-    """The Raft index that the node's replica has: applied here, acknowledged there; 0 where this node cannot know."""
+    """Returns the Raft index that this node has applied or another node has acknowledged, or 0 if it is unknown."""
     group = server.proposers[shard.id].group
     if group is None:
         return 0
@@ -166,10 +165,13 @@ def cluster_nodes(call: Call) -> Reply:
 
 
 def _node_line(call: Call, node: Node, led: dict[str, list[Shard]]) -> str:
-    """`<id> <ip>:<port>@<peer port>[,<name>] <flags> <master> <ping sent> <pong received> <epoch> <link> <ranges>`."""
+    """Formats one line of CLUSTER NODES.
+
+    `<id> <ip>:<port>@<peer port>[,<name>] <flags> <master> <ping sent> <pong received> <epoch> <link> <ranges>`
+    """
     server, topology, endpoint = call.server, call.server.router.topology, _endpoint(call, node.id)
     reachable = server.router.is_reachable(node.id)
-    master = None if node.id in led else _followed(server, node.id)
+    master = None if node.id in led else _master_of(server, node.id)
     flags = ["myself"] if node.id == server.node else []
     flags.append("slave" if master else "master")
     if not reachable:
@@ -188,8 +190,8 @@ def _node_line(call: Call, node: Node, led: dict[str, list[Shard]]) -> str:
     return " ".join(fields + [str(first) if first == last else f"{first}-{last}" for first, last in ranges])
 
 
-def _followed(server: CommandContext, name: str) -> str | None:
-    """The leader of the first shard that node `name`, which leads none, holds a replica of."""
+def _master_of(server: CommandContext, name: str) -> str | None:
+    """Returns the master to show for node `name`, which leads no shard: the leader of its first shard."""
     owners = (server.router.owner(shard) for shard in server.router.topology.shards_of(name))
     return next((owner for owner in owners if owner != name), None)
 
@@ -201,7 +203,7 @@ def _followed(server: CommandContext, name: str) -> str | None:
     flags="admin stale",
     group="cluster",
     since="5.0.0",
-    summary="List the nodes that follow a master",
+    summary="List the replicas of a master",
     tips="nondeterministic_output",
     syntax="node-id",
 )
@@ -212,19 +214,19 @@ def _followed(server: CommandContext, name: str) -> str | None:
     flags="admin stale",
     group="cluster",
     since="3.0.0",
-    summary="List the nodes that follow a master",
+    summary="List the replicas of a master",
     tips="nondeterministic_output",
     syntax="node-id",
     deprecated="5.0.0 `CLUSTER REPLICAS`",
 )
 def cluster_replicas(call: Call) -> Reply:
-    """The lines of CLUSTER NODES that call the node their master."""
+    """Returns the CLUSTER NODES lines of the nodes that are shown as replicas of the given node."""
     server, name = call.server, _known_node(call)
     led = _led_by(server)
     if name not in led:
         raise errors.generic("The specified node is not a master")
     others = [
-        node for node in server.router.topology.nodes if node.id not in led and _followed(server, node.id) == name
+        node for node in server.router.topology.nodes if node.id not in led and _master_of(server, node.id) == name
     ]
     return [_node_line(call, node, led).encode() for node in others]
 
@@ -244,12 +246,12 @@ def _known_node(call: Call) -> str:
     flags="admin stale",
     group="cluster",
     since="3.0.0",
-    summary="Answer 1 if this node has lost the other, else 0",
+    summary="Return 1 if the given node is unreachable from this node, else 0",
     tips="nondeterministic_output",
     syntax="node-id",
 )
 def cluster_count_failure_reports(call: Call) -> Reply:
-    """Nodes do not report failures to each other: 1 if this node has no link to the other, else 0."""
+    """Returns 1 if this node has no link to the given node, else 0. Nodes do not exchange failure reports."""
     return int(not call.server.router.is_reachable(_known_node(call)))
 
 
@@ -286,8 +288,10 @@ def cluster_info(call: Call) -> Reply:
 
 
 def _messages(which: str, count: int, pings: int) -> dict[str, int]:
-    """What other nodes were sent, or have sent. As in Redis a kind of which there were none is left out; of the kinds
-    of messages here `ping` is the only one that Redis knows, too."""
+    """Returns the CLUSTER INFO counters for peer messages; `which` is "sent" or "received".
+
+    `ping` is the only message type shared with Redis. As in Redis, its counter is omitted while it is zero.
+    """
     by_kind = {f"cluster_stats_messages_ping_{which}": pings} if pings else {}
     return {**by_kind, f"cluster_stats_messages_{which}": count}
 
@@ -299,7 +303,7 @@ def _messages(which: str, count: int, pings: int) -> dict[str, int]:
     flags="stale",
     group="cluster",
     since="3.0.0",
-    summary="Tell the ID of this node",
+    summary="Return the ID of this node",
 )
 def cluster_myid(call: Call) -> Reply:
     return call.server.router.topology.redis_id(call.server.node).encode()
@@ -312,12 +316,12 @@ def cluster_myid(call: Call) -> Reply:
     flags="stale",
     group="cluster",
     since="7.2.0",
-    summary="Tell what this node has in common with its master, or with its replicas",
+    summary="Return the ID of this node's master, or its own ID if it is a master",
 )
 def cluster_myshardid(call: Call) -> Reply:
-    """The ID of the master."""
+    """Returns the id of the node shown as this node's master, or its own id if it is a master."""
     server = call.server
-    master = server.node if server.node in _led_by(server) else _followed(server, server.node)
+    master = server.node if server.node in _led_by(server) else _master_of(server, server.node)
     return server.router.topology.redis_id(master or server.node).encode()
 
 
@@ -333,7 +337,7 @@ def cluster_myshardid(call: Call) -> Reply:
     complexity="O(N) for N nodes",
 )
 def cluster_links(call: Call) -> Reply:
-    """The connection to a node carries both ways, and is told as the two links that Redis has for that."""
+    """Reports each bidirectional peer connection as the two one-way links that Redis would have."""
     server = call.server
     return [
         {
@@ -349,17 +353,17 @@ def cluster_links(call: Call) -> Reply:
     ]
 
 
-# --- what respkv does itself ---
+# --- topology changes, which respkv manages itself ---
 
-_SLOTS = "the cluster's configuration says which node has which slots"
-_NODES = "the cluster's configuration (cluster.nodes) says which nodes there are"
-_LEADERS = "send FAILOVER to the node that is to lead no more"
-_EPOCH = "the map's epoch is respkv's own"
+_SLOTS = "slots are assigned by the cluster's configuration"
+_NODES = "membership is defined by the cluster's configuration (cluster.nodes)"
+_LEADERS = "send FAILOVER to the node that should give up leadership"
+_EPOCH = "respkv manages the topology epoch itself"
 
 _RANGES = "(start-slot_end-slot: start-slot:integer end-slot:integer)..."
 _SETSLOT = "slot:integer (subcommand: IMPORTING node-id | MIGRATING node-id | NODE node-id | STABLE)"
 
-REFUSED = {  # subcommand to arity, since, syntax and reason
+REFUSED = {  # subcommand -> (arity, since, syntax, reason)
     "ADDSLOTS": (-3, "3.0.0", "slot:integer...", _SLOTS),
     "ADDSLOTSRANGE": (-4, "7.0.0", _RANGES, _SLOTS),
     "DELSLOTS": (-3, "3.0.0", "slot:integer...", _SLOTS),
@@ -401,7 +405,7 @@ for _name, _declared in REFUSED.items():
     flags="admin stale no_async_loading",
     group="cluster",
     since="3.0.0",
-    summary="Tell the epoch of the map, which needs no advancing",
+    summary="Return the topology epoch without changing it",
     tips="nondeterministic_output",
 )
 def cluster_bumpepoch(call: Call) -> Reply:
@@ -415,7 +419,7 @@ def cluster_bumpepoch(call: Call) -> Reply:
     flags="admin stale no_async_loading",
     group="cluster",
     since="3.0.0",
-    summary="Do nothing, as the map is on disk already",
+    summary="Do nothing, as the topology is already on disk",
 )
 def cluster_saveconfig(call: Call) -> Reply:
     return OK
@@ -428,17 +432,17 @@ declare_help(
     "CLUSTER",
     "5.0.0",
     ("COUNTKEYSINSLOT <slot>", "Count the keys of <slot> in this node's replica."),
-    ("COUNT-FAILURE-REPORTS <node-id>", "Answer 1 if this node has lost the other, else 0."),
+    ("COUNT-FAILURE-REPORTS <node-id>", "Return 1 if the given node is unreachable from this node, else 0."),
     ("GETKEYSINSLOT <slot> <count>", "List up to <count> keys of <slot> in this node's replica."),
     ("INFO", "Summarize the state of the cluster."),
-    ("KEYSLOT <key>", "Tell the slot of <key>."),
-    ("MYID", "Tell the ID of this node."),
-    ("MYSHARDID", "Tell the ID of this node's master, or of this node if it is one."),
+    ("KEYSLOT <key>", "Return the slot of <key>."),
+    ("MYID", "Return the ID of this node."),
+    ("MYSHARDID", "Return the ID of this node's master, or of this node if it is one."),
     ("NODES", _HELP_OF_NODES),
-    ("REPLICAS <node-id>", "List the nodes that follow a master, as NODES does."),
+    ("REPLICAS <node-id>", "List the replicas of a master, as NODES does."),
     ("SLOTS", "List ranges of slots: first, last, then the master and its replicas."),
     ("SLOT-STATS SLOTSRANGE <first> <last>", "Count the keys of these slots, if this node is their master."),
-    ("SLOT-STATS ORDERBY KEY-COUNT [LIMIT <limit>] [ASC|DESC]", "Count those of the fullest or emptiest slots."),
+    ("SLOT-STATS ORDERBY KEY-COUNT [LIMIT <limit>] [ASC|DESC]", "List slots ordered by their key count."),
     ("SHARDS", "List the shards with their slots and nodes."),
     ("LINKS", "List the connections between this node and others."),
 )

@@ -1,4 +1,4 @@
-"""What of CLUSTER is about keys and their slots."""
+"""The CLUSTER subcommands that map keys to slots, and count or list the keys of slots."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from respkv.shard.state.machine import Machine
     flags="stale",
     group="cluster",
     since="3.0.0",
-    summary="Tell the slot of a key",
+    summary="Return the slot of a key",
     complexity="O(N) for N bytes",
     syntax="key:string",
 )
@@ -68,14 +68,13 @@ def cluster_getkeysinslot(call: Call) -> Reply:
 
 
 def _keys_in_slot(call: Call, slot: int) -> list[bytes]:
-    """The live keys of a slot in the client's database, as this node's replica has them; none if it holds no replica of
-    the slot's shard."""
+    """Returns a slot's live keys in the client's database from the local replica, or none if there is no replica."""
     machine = call.server.router.proposer_of_slot[slot].machine
     return [] if machine is None else _keys(call, machine).in_slot(slot)
 
 
 def _keys(call: Call, machine: Machine) -> Keys:
-    machine.read([b"DBSIZE"])  # sets the clock
+    machine.read([b"DBSIZE"])  # updates the time used for expiry
     return machine.db.database(call.session.database).keys
 
 
@@ -87,8 +86,8 @@ class _Order(NamedTuple):
     descending: bool = True
 
 
-def _order(words: Sequence[bytes]) -> _Order:
-    """What stands behind ORDERBY. Raises RespError."""
+def _parse_order(words: Sequence[bytes]) -> _Order:
+    """Parses the arguments after ORDERBY. Raises RespError if they are invalid."""
     if words[0].upper() != b"KEY-COUNT":
         raise errors.generic("Unrecognized sort metric for ORDERBY.")
     found: dict[bytes, int | bool] = {}
@@ -111,8 +110,8 @@ def _order(words: Sequence[bytes]) -> _Order:
     return _Order(found.get(b"LIMIT", SLOTS), bool(found.get(b"ORDER", True)))
 
 
-def _slot(text: bytes) -> int:
-    """Raises RespError."""
+def _parse_slot(text: bytes) -> int:
+    """Parses a slot number. Raises RespError if it is out of range."""
     refusal = "Invalid or out of range slot"
     slot = at_least(0, text, refusal)
     if slot >= SLOTS:
@@ -134,27 +133,27 @@ def _slot(text: bytes) -> int:
     "ORDERBY (orderby: metric [LIMIT limit:integer] [order: ASC | DESC]))",
 )
 def cluster_slot_stats(call: Call) -> Reply:
-    """Of the slots whose master this node is. There is one figure, `key-count`."""
+    """Reports the slots for which this node is the master. The only metric is `key-count`."""
     name, words = call.args[2].upper(), call.args[3:]
     if name == b"SLOTSRANGE" and len(words) == 2:
-        first, last = map(_slot, words)
+        first, last = map(_parse_slot, words)
         if first > last:
             raise errors.generic(f"Start slot number {first} is greater than end slot number {last}")
-        return [_counted(slot, count) for slot, count in _counts(call).items() if first <= slot <= last]
+        return [_slot_entry(slot, count) for slot, count in _counts(call).items() if first <= slot <= last]
     if name == b"ORDERBY":
-        order = _order(words)
+        order = _parse_order(words)
         sign = -1 if order.descending else 1
         ordered = sorted(_counts(call).items(), key=lambda item: (sign * item[1], item[0]))
-        return [_counted(*item) for item in ordered[: order.limit]]
+        return [_slot_entry(*item) for item in ordered[: order.limit]]
     raise errors.bad_subcommand_syntax(call.args[0], call.args[1])
 
 
-def _counted(slot: int, count: int) -> Reply:
+def _slot_entry(slot: int, count: int) -> Reply:
     return [slot, {b"key-count": count}]
 
 
 def _counts(call: Call) -> dict[int, int]:
-    """The number of keys in each slot whose master this node is."""
+    """Returns the number of keys in each slot for which this node is the master."""
     server, found = call.server, {}
     for proposer in server.proposers:
         if (

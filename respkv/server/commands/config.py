@@ -1,7 +1,7 @@
-"""CONFIG: what the configuration of this node is, and those options that may change while it runs.
+"""CONFIG: reads this node's configuration, and changes the options that can be set at run time.
 
-A change holds for this node until it stops, or, after CONFIG REWRITE, for good. What Redis has and respkv has not is
-shown and taken where it promises nothing: see `respkv.config.redis`.
+A change lasts until the node stops, unless CONFIG REWRITE saves it. Redis parameters that respkv does not implement are
+shown, and accepted if the value implies no guarantee; see `respkv.config.redis`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from respkv.server.dispatch.call import Call
 log = structlog.get_logger()
 
 
-container("CONFIG", group="server", since="2.0.0", summary="Look at the configuration of this node and change it")
+container("CONFIG", group="server", since="2.0.0", summary="Read and change the configuration of this node")
 
 
 @command(
@@ -47,9 +47,9 @@ def config_get(call: Call) -> Reply:
     for pattern in dict.fromkeys(call.args[2:]):
         lowered, matches = pattern.lower(), matcher(pattern, ignore_case=True)
         for name, parameter in known.items():
-            exact = lowered == name.encode()  # a name is answered in the spelling that was asked
-            is_meant = exact or (name not in HIDDEN and matches(name.encode()))
-            if is_meant and name not in seen:
+            exact = lowered == name.encode()  # an exact name is returned as the client spelled it
+            selected = exact or (name not in HIDDEN and matches(name.encode()))
+            if selected and name not in seen:
                 seen.add(name)
                 found[pattern if exact else name.encode()] = _bytes(parameter.value)
     return dict(found)
@@ -96,7 +96,7 @@ def _failed(option: bytes, reason: str) -> RespError:
 
 
 def _text(value: bytes) -> str:
-    """Bytes that are not UTF-8 are kept as surrogate escapes: a password may be any bytes."""
+    """Decodes an argument. Invalid UTF-8 is kept as surrogate escapes, because a password may be any bytes."""
     return value.decode(errors="surrogateescape")
 
 
@@ -111,7 +111,7 @@ def _bytes(value: str) -> bytes:
     flags="admin loading stale noscript",
     group="server",
     since="2.0.0",
-    summary="Start the counters of INFO anew",
+    summary="Reset the statistics reported by INFO",
 )
 def config_resetstat(call: Call) -> Reply:
     call.server.reset_stats()
@@ -125,10 +125,10 @@ def config_resetstat(call: Call) -> Reply:
     flags="admin loading stale noscript",
     group="server",
     since="2.8.0",
-    summary="Write what CONFIG SET has changed to the configuration file",
+    summary="Write the changes made by CONFIG SET to the configuration file",
 )
 def config_rewrite(call: Call) -> Reply:
-    """Writes what CONFIG SET has changed into the TOML file; comments and all else in it stay."""
+    """Writes the changes made by CONFIG SET to the TOML file, preserving its comments and other content."""
     from respkv.config.rewrite import rewritten
 
     live = call.server.config
@@ -148,6 +148,6 @@ declare_help(
     "5.0.0",
     ("GET <pattern>", "Show the parameters whose names match <pattern>."),
     ("SET <directive> <value>", "Change a parameter while the node runs."),
-    ("RESETSTAT", "Start the counters of INFO anew."),
-    ("REWRITE", "Write what SET has changed to the configuration file."),
+    ("RESETSTAT", "Reset the statistics reported by INFO."),
+    ("REWRITE", "Write the changes made by SET to the configuration file."),
 )

@@ -1,6 +1,6 @@
-"""The commands with which a client says who it is and how it wants to be spoken to: HELLO, AUTH, SELECT and their like.
+"""Connection commands: HELLO, AUTH, SELECT, PING and others that set up or check a client's session.
 
-Who they may be is said by ACL (`respkv.server.auth.access`).
+Credentials are checked by `respkv.server.auth.access`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from respkv.version import REDIS_VERSION
     flags="fast",
     group="connection",
     since="1.0.0",
-    summary="Check that the server answers",
+    summary="Check that the server responds",
     tips="request_policy:all_shards response_policy:all_succeeded",
     syntax="[message]",
 )
@@ -44,7 +44,7 @@ def ping(call: Call) -> Reply:
     flags="fast loading stale",
     group="connection",
     since="1.0.0",
-    summary="Send a message back",
+    summary="Return the given message",
     syntax="message",
 )
 def echo(call: Call) -> Reply:
@@ -58,9 +58,9 @@ def echo(call: Call) -> Reply:
     flags="fast loading stale noscript no_auth allow_busy",
     group="connection",
     since="6.0.0",
-    summary="Choose the protocol, with a login and a name if given",
+    summary="Select the protocol version, and optionally authenticate and set a name",
     syntax="[arguments: protover:integer [AUTH (username_password: username password)] [SETNAME clientname]]",
-    history=("6.2.0 Takes no arguments as well, and then changes nothing",),
+    history=("6.2.0 May be called without arguments, which changes nothing",),
 )
 def hello(call: Call) -> Reply:
     args, session = call.args, call.session
@@ -78,7 +78,8 @@ def hello(call: Call) -> Reply:
             raise errors.hello_syntax(args[at])
     if not session.authenticated:
         raise call.server.access.no_auth(hello=True)
-    messages = b"" if call.in_transaction else call.server.outbox.take(call.connection)  # in the protocol that was
+    # Already encoded in the previous protocol.
+    messages = b"" if call.in_transaction else call.server.outbox.take(call.connection)
     session.protocol = protocol
     call.connection.update_slow_path()
     return Encoded(messages + encode(_greeting(session), protocol))
@@ -86,7 +87,7 @@ def hello(call: Call) -> Reply:
 
 def _greeting(session: Session) -> Reply:
     return {
-        b"server": b"redis",  # clients look for this word
+        b"server": b"redis",  # clients check for this value
         b"version": REDIS_VERSION.encode(),
         b"proto": session.protocol,
         b"id": session.id,
@@ -113,7 +114,7 @@ def _protocol(text: bytes) -> int:
     flags="fast loading stale noscript no_auth allow_busy",
     group="connection",
     since="1.0.0",
-    summary="Log in",
+    summary="Authenticate this connection",
     complexity="O(N) for N passwords of the user",
     syntax="[username@6.0.0] password",
     history=("6.0.0 Takes a username",),
@@ -130,14 +131,14 @@ def auth(call: Call) -> Reply:
 
 
 def set_name(call: Call, name: bytes) -> None:
-    """Raises an error for a name with spaces or control characters; an empty name is none."""
+    """Sets the connection's name; an empty name clears it. Raises RespError for spaces or control characters."""
     if not is_printable(name):
         raise errors.client_name()
     call.session.name = name
 
 
 def is_printable(text: bytes) -> bool:
-    """Only visible ASCII characters: what can stand in a line of CLIENT LIST."""
+    """Returns whether `text` has only visible ASCII characters, so that it is safe in a CLIENT LIST line."""
     return all(0x21 <= byte <= 0x7E for byte in text)
 
 
@@ -148,7 +149,7 @@ def is_printable(text: bytes) -> bool:
     flags="fast loading stale",
     group="connection",
     since="1.0.0",
-    summary="Choose the database for the commands that follow",
+    summary="Select the database of this connection",
     syntax="index:integer",
 )
 def select(call: Call) -> Reply:
@@ -178,7 +179,7 @@ def quit_(call: Call) -> Reply:
     flags="fast loading stale noscript no_auth allow_busy",
     group="connection",
     since="6.2.0",
-    summary="Put this connection back into its first state",
+    summary="Reset this connection to its initial state",
 )
 def reset(call: Call) -> Reply:
     messages = call.server.outbox.take(call.connection)
@@ -186,7 +187,7 @@ def reset(call: Call) -> Reply:
     return Encoded(messages + encode(Simple(b"RESET"), 2))
 
 
-# --- what clients of a Redis Cluster say first ---
+# --- connection modes of Redis Cluster clients ---
 
 
 @command(
@@ -197,7 +198,7 @@ def reset(call: Call) -> Reply:
     group="cluster",
     since="3.0.0",
     categories="connection",
-    summary="Let this node answer reads from its own replica",
+    summary="Allow reads from this node's local replica",
 )
 @command(
     "READWRITE",
@@ -223,7 +224,7 @@ def readonly(call: Call) -> Reply:
     group="cluster",
     since="3.0.0",
     categories="connection",
-    summary="Do nothing, as no node ever answers `-ASK`",
+    summary="Do nothing, as respkv never redirects with `-ASK`",
 )
 def asking(call: Call) -> Reply:
     _only_in_cluster_view(call)

@@ -1,4 +1,4 @@
-"""Commands that have subcommands (CLIENT, CONFIG ...), and what their HELP answers."""
+"""Helpers to declare container commands, which have subcommands (CLIENT, CONFIG ...), and their HELP."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from respkv.server.dispatch.call import Call
 
 
 def container(name: str, *, group: str, group_category: bool = True, since: str, summary: str) -> None:
-    """Declares a command that does nothing by itself: without a subcommand it is refused."""
+    """Declares a container command. Calling it without a known subcommand is an error."""
 
     @command(
         name,
@@ -19,7 +19,7 @@ def container(name: str, *, group: str, group_category: bool = True, since: str,
         group_category=group_category,
         since=since,
         summary=summary,
-        complexity="That of the subcommand",
+        complexity="Depends on the subcommand",
     )
     def refused(call: Call) -> Reply:
         raise errors.unknown_subcommand(call.args[0], call.args[1])
@@ -28,7 +28,7 @@ def container(name: str, *, group: str, group_category: bool = True, since: str,
 def declare_help(
     name: str, since: str, *entries: tuple[str, str], categories: str = "", group_category: bool = True
 ) -> None:
-    """Declares the subcommand HELP of the command `name`; `entries` as for `help_reply`."""
+    """Declares the HELP subcommand of the command `name`. `entries` are pairs of usage and description."""
 
     @command(
         f"{name}|HELP",
@@ -39,20 +39,20 @@ def declare_help(
         group_category=group_category,
         categories=categories,
         since=since,
-        summary="Explain the subcommands",
+        summary="Show help for the subcommands",
     )
     def explain(call: Call) -> Reply:
         return help_reply(name, *entries)
 
 
 def at_most(call: Call, count: int) -> None:
-    """Raises an error for a subcommand with more arguments, the names included."""
+    """Raises a syntax error if the call has more than `count` arguments, counting the command and subcommand names."""
     if len(call.args) > count:
         raise errors.bad_subcommand_syntax(call.args[0], call.args[1])
 
 
 def help_reply(name: str, *entries: tuple[str, str]) -> list[Simple]:
-    """`entries` are pairs of a subcommand with its arguments and a text of one or more lines about it."""
+    """Formats a HELP reply. `entries` are pairs of a subcommand's usage and its description of one or more lines."""
     lines = [f"{name} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"]
     for usage, about in (*entries, ("HELP", "Show this text.")):
         lines += usage.splitlines()
@@ -60,24 +60,24 @@ def help_reply(name: str, *entries: tuple[str, str]) -> list[Simple]:
     return [Simple(line.encode()) for line in lines]
 
 
-# --- of commands whose other subcommands are in `respkv.commands` ---
+# --- HELP for containers whose other subcommands are in `respkv.commands` ---
 
 declare_help(
     "OBJECT",
     "6.2.0",
-    ("ENCODING <key>", "Tell how Redis would encode the value."),
-    ("FREQ <key>", "Tell how often the key is used, from 0 to 255 on a logarithmic scale."),
-    ("IDLETIME <key>", "Tell for how many seconds the key was not used."),
-    ("REFCOUNT <key>", "Tell how often Redis would share the value."),
+    ("ENCODING <key>", "Return the encoding that Redis would use for the value."),
+    ("FREQ <key>", "Return the access frequency of the key, from 0 to 255 on a logarithmic scale."),
+    ("IDLETIME <key>", "Return the idle time of the key in seconds."),
+    ("REFCOUNT <key>", "Return the reference count that Redis would report."),
 )
 declare_help(
     "XGROUP",
     "5.0.0",
-    ("CREATE <key> <groupname> <id|$> [MKSTREAM] [ENTRIESREAD <n>]", "Make a group that begins behind an id."),
-    ("CREATECONSUMER <key> <groupname> <consumer>", "Make a consumer."),
+    ("CREATE <key> <groupname> <id|$> [MKSTREAM] [ENTRIESREAD <n>]", "Create a group that starts after an ID."),
+    ("CREATECONSUMER <key> <groupname> <consumer>", "Create a consumer."),
     ("DELCONSUMER <key> <groupname> <consumer>", "Remove a consumer."),
     ("DESTROY <key> <groupname>", "Remove a group."),
-    ("SETID <key> <groupname> <id|$> [ENTRIESREAD <n>]", "Set the last id that a group was given."),
+    ("SETID <key> <groupname> <id|$> [ENTRIESREAD <n>]", "Set the last delivered ID of a group."),
 )
 declare_help(
     "XINFO",
@@ -90,21 +90,21 @@ declare_help(
     "SCRIPT",
     "5.0.0",
     ("DEBUG NO", "Do nothing: there is no debugger."),
-    ("EXISTS <sha1> [<sha1> ...]", "Tell which scripts are known."),
-    ("FLUSH [ASYNC|SYNC]", "Forget all scripts."),
-    ("KILL", "End the script that is running."),
-    ("LOAD <script>", "Keep a script for EVALSHA."),
-    ("SHOW <sha1>", "Tell the text of a script."),
+    ("EXISTS <sha1> [<sha1> ...]", "Check which scripts are in the script cache."),
+    ("FLUSH [ASYNC|SYNC]", "Empty the script cache."),
+    ("KILL", "Stop the running script."),
+    ("LOAD <script>", "Load a script for EVALSHA."),
+    ("SHOW <sha1>", "Return the source of a script."),
 )
 declare_help(
     "FUNCTION",
     "7.0.0",
     ("DELETE <library>", "Delete a library."),
-    ("DUMP", "Answer all libraries as one string."),
+    ("DUMP", "Serialize all libraries."),
     ("FLUSH [ASYNC|SYNC]", "Delete all libraries."),
-    ("KILL", "End the function that is running."),
-    ("LIST [LIBRARYNAME <pattern>] [WITHCODE]", "Tell which functions there are."),
-    ("LOAD [REPLACE] <code>", "Keep a library."),
-    ("RESTORE <string> [FLUSH|APPEND|REPLACE]", "Keep the libraries of a DUMP."),
-    ("STATS", "Tell how many functions there are, and what is running."),
+    ("KILL", "Stop the running function."),
+    ("LIST [LIBRARYNAME <pattern>] [WITHCODE]", "List the libraries and their functions."),
+    ("LOAD [REPLACE] <code>", "Load a library."),
+    ("RESTORE <string> [FLUSH|APPEND|REPLACE]", "Restore the libraries from a DUMP."),
+    ("STATS", "Show the number of functions and the running function."),
 )

@@ -1,13 +1,12 @@
-"""DEBUG: for tests and for a closer look. Refused unless `enable-debug-command` allows it.
+"""DEBUG: subcommands for tests and diagnosis. All but DIGEST require `enable-debug-command`.
 
-DEBUG DIGEST is the XOR of the digests of this node's shards (`respkv.keyspace.digest`), so it is that of all live keys
-here however they are spread over shards; zeros if there are none. Two replicas of a shard that applied the same have
-the same DEBUG DIGEST SHARD <n>. Writes that come while it is worked out make it the digest of no single moment.
-DEBUG DIGEST-VALUE tells that of single keys, the same for copies.
+DEBUG DIGEST is the XOR of the digests of this node's shards (`respkv.keyspace.digest`), so it depends on the live keys
+but not on how they are sharded. It is all zeros if there are no keys. Two replicas that have applied the same entries
+have the same DEBUG DIGEST SHARD <n>. A digest computed during writes does not represent a single point in time. DEBUG
+DIGEST-VALUE returns digests of individual values, which do not depend on the key's name.
 
-DEBUG RELOAD and LOADAOF read all that is on the disk, as Redis's do; there is no memory to replace by it.
-
-DEBUG SLEEP holds up the whole node, as in Redis: where there are others, they may elect new leaders meanwhile.
+DEBUG RELOAD and LOADAOF read all data from disk, as in Redis, but have no in-memory copy to replace. DEBUG SLEEP blocks
+the whole node, as in Redis, so the other nodes may elect new leaders meanwhile.
 """
 
 from __future__ import annotations
@@ -50,10 +49,10 @@ T = TypeVar("T")
 
 _PAUSE_S = 0.001
 _NEGATIVE = "value is out of range, must be positive"
-_AT_ONCE_BYTES = 1 << 20  # of keys that POPULATE makes
-_AT_ONCE = 1000
+_BATCH_BYTES = 1 << 20  # value bytes per batch of POPULATE
+_BATCH_KEYS = 1000
 
-_tasks: set[asyncio.Task[None]] = set()  # the loop itself does not keep them
+_tasks: set[asyncio.Task[None]] = set()  # the event loop holds only weak references to tasks
 
 
 @command(
@@ -63,8 +62,8 @@ _tasks: set[asyncio.Task[None]] = set()  # the loop itself does not keep them
     flags="admin loading stale noscript",
     group="server",
     since="1.0.0",
-    complexity="That of the subcommand",
-    summary="Test this node and look into it",
+    complexity="Depends on the subcommand",
+    summary="Test and inspect this node",
     doc_flags="syscmd",
 )
 def debug(call: Call) -> Reply | Later:
@@ -76,10 +75,10 @@ def debug(call: Call) -> Reply | Later:
 
 
 def _check_allowed(call: Call) -> None:
-    who = call.server.config.config.enable_debug_command
-    if call.args[1].upper() == b"DIGEST":  # how an operator compares replicas; it changes nothing
+    mode = call.server.config.config.enable_debug_command
+    if call.args[1].upper() == b"DIGEST":  # read-only, and operators need it to compare replicas
         return
-    if who == "yes" or (who == "local" and call.connection.is_local):
+    if mode == "yes" or (mode == "local" and call.connection.is_local):
         return
     raise errors.debug_not_allowed()
 
@@ -87,27 +86,27 @@ def _check_allowed(call: Call) -> None:
 def _help(call: Call) -> Reply:
     return help_reply(
         "DEBUG",
-        ("DIGEST", "Tell a checksum of the live keys in this node's shards."),
-        ("DIGEST SHARD <shard>", "Tell that of one shard, the same on every replica that applied the same."),
-        ("DIGEST-VALUE [key ...]", "Tell a checksum of what each key holds, whatever the key is called."),
-        ("ERROR <string>", "Answer with <string> as an error, to test how a client takes it."),
+        ("DIGEST", "Return a checksum of the live keys in this node's shards."),
+        ("DIGEST SHARD <shard>", "Return one shard's checksum, equal on replicas at the same applied index."),
+        ("DIGEST-VALUE [key ...]", "Return a checksum of each key's value, independent of its name."),
+        ("ERROR <string>", "Return <string> as an error, to test a client's error handling."),
         ("LOG <message>", "Write a line to this node's log."),
         ("LOADAOF", "Do the same as RELOAD."),
         ("OBJECT <key>", "Describe the record of <key> in this node's replica."),
-        ("PAUSE-CRON <0|1>", ("Stop what is done by the clock to keys and to what clients cache: expiry and\n"
-                              "eviction. What nodes do for each other goes on.")),
-        ("POPULATE <count> [<prefix> [<size>]]", "Make strings called <prefix>:0 and so on, if there are none."),
-        ("PROTOCOL <type>", ("Answer with a sample of a type: string, integer, double, bignum, null, array, set,\n"
+        ("PAUSE-CRON <0|1>", ("Pause the periodic expiry and eviction of keys and of tracked keys.\n"
+                              "Replication and other work between nodes continue.")),
+        ("POPULATE <count> [<prefix> [<size>]]", "Create the strings <prefix>:0 and so on, skipping existing keys."),
+        ("PROTOCOL <type>", ("Return a sample reply of a type: string, integer, double, bignum, null, array, set,\n"
                              "map, attrib, push, verbatim, true or false.")),
-        ("QUICKLIST-PACKED-THRESHOLD <size>", "Accepted, and changes nothing: lists have no nodes of Redis's kind."),
+        ("QUICKLIST-PACKED-THRESHOLD <size>", "Accepted and ignored: lists are not stored as quicklists."),
         ("RELOAD [option ...]", ("Read and verify every record of the data files. There is nothing else to reload:\n"
-                                "what is served is what the files hold. Options are accepted and change nothing.")),
-        ("SEGFAULT", "End this process at once, to test what follows."),
-        ("SET-ACTIVE-EXPIRE <0|1>", ("Choose whether expired keys are removed before somebody asks for them, in the\n"
+                                "data is served from these files. Options are accepted and ignored.")),
+        ("SEGFAULT", "Crash this process with SIGSEGV, to test recovery."),
+        ("SET-ACTIVE-EXPIRE <0|1>", ("Choose whether expired keys are removed in the background, in the\n"
                                     "shards that this node leads.")),
         ("SET-DISABLE-DENY-SCRIPTS <0|1>", ("Choose whether scripts may call DEBUG ERROR, LOG, PROTOCOL and SLEEP, in\n"
                                            "the shards that this node leads.")),
-        ("SLEEP <seconds>", "Hold up this node for some seconds, or parts of one."),
+        ("SLEEP <seconds>", "Block this node for <seconds>, which may be fractional."),
     )  # fmt: skip
 
 
@@ -115,7 +114,7 @@ def _sleep(call: Call) -> Reply:
     try:
         seconds = float(call.args[2])
     except ValueError:
-        seconds = 0.0  # as Redis's strtod
+        seconds = 0.0  # as strtod does in Redis
     if seconds > 0:
         time.sleep(seconds)
     return OK
@@ -133,7 +132,7 @@ def _pause_cron(call: Call) -> Reply:
     return OK
 
 
-def _let_scripts_debug(call: Call) -> Reply:
+def _allow_debug_in_scripts(call: Call) -> Reply:
     call.server.scripts_may_debug = call.args[2] != b"0"
     return OK
 
@@ -158,22 +157,24 @@ def _packed_threshold(call: Call) -> Reply:
 def _populate(call: Call) -> Later:
     count, *rest = call.args[2:]
     prefix, value_bytes = rest[0] if rest else b"key", at_least(0, rest[1], _NEGATIVE) if rest[1:] else 0
-    return _start(call, _make(call, at_least(0, count, _NEGATIVE), prefix, value_bytes), "the keys are not all made")
+    return _start(
+        call, _create_keys(call, at_least(0, count, _NEGATIVE), prefix, value_bytes), "not all keys were created"
+    )
 
 
-async def _make(call: Call, count: int, prefix: bytes, value_bytes: int) -> Reply:
-    """Sets `prefix:0` and so on in the client's database, unless there are such keys; `value_bytes` 0: as it comes."""
-    at_once = max(1, min(_AT_ONCE, _AT_ONCE_BYTES // max(1, value_bytes)))
-    for first in range(0, count, at_once):
-        under_way = InternalBatch()
-        for number in range(first, min(first + at_once, count)):
+async def _create_keys(call: Call, count: int, prefix: bytes, value_bytes: int) -> Reply:
+    """Creates the missing keys from `prefix:0` on in the client's database. `value_bytes` 0 leaves values unpadded."""
+    batch_size = max(1, min(_BATCH_KEYS, _BATCH_BYTES // max(1, value_bytes)))
+    for first in range(0, count, batch_size):
+        batch = InternalBatch()
+        for number in range(first, min(first + batch_size, count)):
             key, value = b"%b:%d" % (prefix, number), b"value:%d" % number
             if value_bytes:
                 value = value[:value_bytes].ljust(value_bytes, b"\0")
             command = sent_by(call.session.database, b"", [b"SETNX", key, value])
-            call.server.router.proposer_of(key).write(under_way, number, command)
-        await under_way.completed
-        for reply in under_way.replies.values():
+            call.server.router.proposer_of(key).write(batch, number, command)
+        await batch.completed
+        for reply in batch.replies.values():
             if isinstance(reply, RespError):
                 return reply
     return OK
@@ -190,11 +191,11 @@ def _digest_command(call: Call) -> Later:
         if call.args[2].upper() != b"SHARD":
             raise errors.bad_subcommand_syntax(call.args[0], call.args[1])
         replicas = [call.server.replica(integer(call.args[3]))]
-    return _start(call, _digest(replicas), "the digest could not be worked out")
+    return _start(call, _digest(replicas), "the digest could not be computed")
 
 
 def _digest_values(call: Call) -> Later:
-    return _start(call, _digests_of(_places(call, call.args[2:])), "the key cannot be read")
+    return _start(call, _digests_of(_locate_keys(call, call.args[2:])), "the key cannot be read")
 
 
 def _reload(call: Call) -> Later:
@@ -202,7 +203,10 @@ def _reload(call: Call) -> Later:
 
 
 def _start(call: Call, work: Coroutine[Any, Any, Reply], failure: str) -> Later:
-    """Answers with what `work` returns; damage and a state that is replaced meanwhile are errors for the client."""
+    """Runs `work` as a task and replies with its result.
+
+    Corruption, or a replica whose state is replaced meanwhile, gives an error reply that starts with `failure`.
+    """
 
     async def run(answer: Callable[[Reply], None]) -> None:
         try:
@@ -210,7 +214,7 @@ def _start(call: Call, work: Coroutine[Any, Any, Reply], failure: str) -> Later:
         except (StorageError, ValueError, OSError) as error:
             answer(errors.generic(f"{failure}: {error}"))
         except asyncio.CancelledError:
-            answer(errors.generic("the node stops"))
+            answer(errors.generic("the node is stopping"))
             raise
         else:
             answer(reply)
@@ -222,7 +226,7 @@ def _start(call: Call, work: Coroutine[Any, Any, Reply], failure: str) -> Later:
 
 
 async def _verify(replicas: list[Replica]) -> Reply:
-    """Reads every live record, those of the newest file included."""
+    """Reads and verifies every live record, including those in the active data file."""
     await _digest(replicas)
     return OK
 
@@ -235,8 +239,8 @@ async def _digest(replicas: list[Replica]) -> Reply:
     return Simple(b"%040x" % total)
 
 
-async def _digests_of(places: list[tuple[bytes, Machine]]) -> Reply:
-    return [Simple((await _in_slices(digest_of_value(machine.db, key))).hex().encode()) for key, machine in places]
+async def _digests_of(located: list[tuple[bytes, Machine]]) -> Reply:
+    return [Simple((await _in_slices(digest_of_value(machine.db, key))).hex().encode()) for key, machine in located]
 
 
 async def _in_slices(slices: Generator[None, None, T]) -> T:
@@ -250,12 +254,12 @@ async def _in_slices(slices: Generator[None, None, T]) -> T:
 
 
 def set_clock(machine: Machine) -> None:
-    """Makes `machine.db` see expiry as a reader does at this moment."""
+    """Updates the time that `machine.db` uses for expiry, as a read does."""
     machine.read([b"DBSIZE"])
 
 
-def _places(call: Call, keys: list[bytes]) -> list[tuple[bytes, Machine]]:
-    """How each of `keys` is stored, and the machine of its shard, with the clock of a reader."""
+def _locate_keys(call: Call, keys: list[bytes]) -> list[tuple[bytes, Machine]]:
+    """Returns the stored form of each key and the state machine of its shard, with the expiry time updated."""
     check_keys(keys)
     found = []
     for key in keys:
@@ -268,11 +272,11 @@ def _places(call: Call, keys: list[bytes]) -> list[tuple[bytes, Machine]]:
 
 
 def _object(call: Call) -> Reply:
-    ((key, machine),) = _places(call, call.args[2:])
+    ((key, machine),) = _locate_keys(call, call.args[2:])
     if key not in machine.engine:
         raise errors.no_such_key()
     db, idle_s, now_ms = machine.db, machine.db.idle_ms(key) // 1000, machine.db.now_ms
-    db.now_ms = 0  # what has expired is described, too, as long as it is there
+    db.now_ms = 0  # also describe a key that has expired but is not yet removed
     try:
         return _describe(db, key, Applied(machine.engine).find(key), idle_s)
     finally:
@@ -313,7 +317,7 @@ _TYPES: dict[bytes, Reply] = {
     b"false": False,
 }
 
-# What RESP3 has and no command answers with.
+# RESP3 types that no other command returns, and that the encoder therefore lacks.
 _ENCODED = {
     b"attrib": _ATTRIBUTE + encode(_AFTER_ATTRIBUTE, 3),
     b"push": _PUSH + encode(_AFTER_PUSH, 3),
@@ -322,7 +326,7 @@ _NAMES = "string|integer|double|bignum|null|array|set|map|attrib|push|verbatim|t
 
 
 def _protocol(call: Call) -> Reply:
-    """A reply of each type that the protocol has, for tests of clients; as Redis answers it."""
+    """Returns the same sample reply of the requested protocol type as Redis, for testing clients."""
     name, version = call.args[2].lower(), call.session.protocol
     if name == b"push" and version == 2:
         raise errors.generic("RESP2 is not supported by this command")
@@ -335,7 +339,7 @@ def _protocol(call: Call) -> Reply:
     return _TYPES[name]
 
 
-# Name to the numbers of arguments that it takes, and what does it.
+# Subcommand -> (allowed argument counts, handler).
 _SUBCOMMANDS: dict[bytes, tuple[Container[int], Callable[[Call], Reply | Later]]] = {
     b"DIGEST": ((2, 4), _digest_command),
     b"DIGEST-VALUE": (range(2, 1 << 20), _digest_values),
@@ -351,6 +355,6 @@ _SUBCOMMANDS: dict[bytes, tuple[Container[int], Callable[[Call], Reply | Later]]
     b"RELOAD": ((2, 3, 4, 5), _reload),
     b"SEGFAULT": ((2,), _segfault),
     b"SET-ACTIVE-EXPIRE": ((3,), _set_active_expire),
-    b"SET-DISABLE-DENY-SCRIPTS": ((3,), _let_scripts_debug),
+    b"SET-DISABLE-DENY-SCRIPTS": ((3,), _allow_debug_in_scripts),
     b"SLEEP": ((3,), _sleep),
 }

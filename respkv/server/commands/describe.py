@@ -1,6 +1,6 @@
-"""COMMAND: the command table as clients ask for it.
+"""COMMAND: exposes the command table to clients.
 
-As in Redis, a command that `rename-command` has given another name is asked for by that, and told under its own.
+As in Redis, a command renamed by `rename-command` is looked up by its new name and reported under its original name.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from respkv.server.dispatch.call import Call
 _ORDER = "nondeterministic_output_order"
 
 
-def _every(call: Call) -> list[Spec]:
+def _callable_specs(call: Call) -> list[Spec]:
     return callable_specs(call.server.renamed)
 
 
-@cache  # bounded by the table; clients of a cluster ask for all of it when they connect
+@cache  # bounded by the table's size; cluster clients request the whole table when they connect
 def _encoded_info(spec: Spec, protocol: int) -> Encoded:
     return Encoded(encode(describe.info(spec), protocol))
 
@@ -46,8 +46,8 @@ def _encoded_info(spec: Spec, protocol: int) -> Encoded:
 )
 def command_(call: Call) -> Reply:
     if call.in_transaction:  # a script cannot convert an encoded reply
-        return [describe.info(spec) for spec in _every(call)]
-    return [_encoded_info(spec, call.session.protocol) for spec in _every(call)]
+        return [describe.info(spec) for spec in _callable_specs(call)]
+    return [_encoded_info(spec, call.session.protocol) for spec in _callable_specs(call)]
 
 
 @command(
@@ -61,7 +61,7 @@ def command_(call: Call) -> Reply:
     summary="Count the commands",
 )
 def command_count(call: Call) -> Reply:
-    return len(_every(call))
+    return len(_callable_specs(call))
 
 
 @command(
@@ -74,7 +74,7 @@ def command_count(call: Call) -> Reply:
     categories="connection",
     complexity="O(N) for N commands",
     tips=_ORDER,
-    summary="Describe the commands that are named, or all",
+    summary="Describe the given commands, or all",
     syntax="[command-name...]",
     history=("7.0.0 Describes all commands when none is named",),
 )
@@ -97,14 +97,14 @@ def command_info(call: Call) -> Reply:
     group="server",
     since="7.0.0",
     categories="connection",
-    summary="Explain commands and their arguments",
+    summary="Return the documentation of commands",
     complexity="O(N) for N commands",
     tips=_ORDER,
     syntax="[command-name...]",
 )
 def command_docs(call: Call) -> Reply:
     names = call.args[2:]
-    specs = [named(call.server.renamed, name) for name in names] if names else _every(call)
+    specs = [named(call.server.renamed, name) for name in names] if names else _callable_specs(call)
     return {spec.name.encode(): describe.docs(spec) for spec in dict.fromkeys(specs) if spec is not None}
 
 
@@ -123,7 +123,7 @@ def command_docs(call: Call) -> Reply:
 )
 def command_list(call: Call) -> Reply:
     args = call.args
-    every = [each for spec in _every(call) for each in (spec, *describe.children(spec))]
+    every = [each for spec in _callable_specs(call) for each in (spec, *describe.children(spec))]
     if len(args) == 2:
         return [spec.name.encode() for spec in every]
     if len(args) != 5 or args[2].upper() != b"FILTERBY":
@@ -145,7 +145,7 @@ def _filter(kind: bytes, value: bytes) -> Callable[[Spec], bool]:
 
 
 def _parse(call: Call, args: list[bytes]) -> Spec:
-    """The command that `args` is, as far as it has keys."""
+    """Returns the spec of the command `args`. Raises RespError if it is unknown, has no keys or has the wrong arity."""
     spec = named(call.server.renamed, args[0]) if b"|" not in args[0] else None
     if spec is not None and spec.subcommands and len(args) > 1:
         spec = spec.subcommands.get(args[1].lower())
@@ -159,7 +159,7 @@ def _parse(call: Call, args: list[bytes]) -> Spec:
 
 
 def _no_keys(spec: Spec) -> Reply:
-    """The arguments say that there are more keys than there are, or none, which only some commands may do without."""
+    """Returns the reply when no keys were found in the arguments: an error, unless the command's keys are optional."""
     return [] if "no_mandatory_keys" in spec.flags else errors.generic("Invalid arguments specified for command")
 
 
@@ -171,7 +171,7 @@ def _no_keys(spec: Spec) -> Reply:
     group="server",
     since="2.8.13",
     categories="connection",
-    summary="Find the keys among the arguments of a command",
+    summary="Extract the keys from a command",
     complexity="O(N) for N arguments",
 )
 def command_getkeys(call: Call) -> Reply:
@@ -188,7 +188,7 @@ def command_getkeys(call: Call) -> Reply:
     group="server",
     since="7.0.0",
     categories="connection",
-    summary="Find the keys among the arguments of a command, and what it does with them",
+    summary="Extract the keys and their access flags from a command",
     complexity="O(N) for N arguments",
 )
 def command_getkeysandflags(call: Call) -> Reply:
@@ -204,8 +204,8 @@ declare_help(
     ("COUNT", "Count the commands."),
     ("LIST", "List the names of the commands."),
     ("INFO [<command-name> ...]", "Describe these commands, or all."),
-    ("DOCS [<command-name> ...]", "Explain these commands and their arguments, or all."),
-    ("GETKEYS <full-command>", "Find the keys among the arguments of a command."),
-    ("GETKEYSANDFLAGS <full-command>", "Find the keys, and what the command does with them."),
+    ("DOCS [<command-name> ...]", "Return the documentation of these commands, or of all."),
+    ("GETKEYS <full-command>", "Extract the keys from a command."),
+    ("GETKEYSANDFLAGS <full-command>", "Extract the keys and their access flags from a command."),
     categories="connection",
 )

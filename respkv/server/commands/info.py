@@ -1,9 +1,9 @@
-"""INFO: what this node is, does and holds, in Redis's sections and two of its own, `raft` and `respkv`.
+"""INFO: this node's state and statistics, in Redis's sections and the additional sections `raft` and `respkv`.
 
-The figures are this node's. `keyspace` counts the keys of the shards that the node holds a replica of, each once: with
-as many replicas as nodes that is the whole keyspace, otherwise ask DBSIZE, which spans the cluster. In the cluster view
-a node that leads shards counts theirs alone, so that what masters tell adds up. The fields are in
-`respkv.server.metrics.info` and `sections_own`.
+All values are local to this node. `keyspace` counts the keys of the shards that the node has a replica of. That is the
+whole keyspace only if every node has every shard; DBSIZE always covers the cluster. In the cluster view, a node that
+leads shards counts only those, so that the counts of all masters add up. The fields are defined in
+`respkv.server.metrics.info` and `respkv.server.metrics.info_own`.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _ONLY_WITH_ALL = frozenset(("commandstats", "latencystats"))
     group="server",
     since="1.0.0",
     categories="dangerous",
-    summary="Show figures about this node",
+    summary="Show information and statistics about this node",
     tips="nondeterministic_output request_policy:all_shards response_policy:special",
     syntax="[section...]",
     history=("7.0.0 Takes several sections",),

@@ -1,5 +1,6 @@
-"""LATENCY: what `respkv.server.metrics.latency` has noted, and how long the calls of each command took. SLOWLOG: what
-`respkv.server.metrics.slowlog` has kept.
+"""LATENCY, which reports latency spikes and per-command histograms, and SLOWLOG, which reports slow commands.
+
+The data comes from `respkv.server.metrics`.
 """
 
 from __future__ import annotations
@@ -12,12 +13,12 @@ from respkv.server.commands.containers import at_most, container, declare_help
 from respkv.server.dispatch.call import Call
 from respkv.server.metrics.latency import graph, report
 
-_SHOWN_ENTRIES = 10
+_DEFAULT_SLOWLOG_COUNT = 10
 _FLAGS = "admin noscript loading stale"
 _TIPS = "nondeterministic_output request_policy:all_nodes response_policy:special"
 
 
-container("LATENCY", group="server", since="2.8.13", summary="Look at what kept this node from serving")
+container("LATENCY", group="server", since="2.8.13", summary="Inspect the latency spikes of this node")
 
 
 @command(
@@ -78,7 +79,7 @@ def latency_graph(call: Call) -> Reply:
     group="server",
     since="2.8.13",
     tips="request_policy:all_nodes response_policy:all_succeeded",
-    summary="Forget the latency spikes of some events, or of all",
+    summary="Clear the latency spikes of some events, or of all",
     syntax="[event...]",
 )
 def latency_reset(call: Call) -> Reply:
@@ -109,7 +110,7 @@ def latency_doctor(call: Call) -> Reply:
     since="7.0.0",
     tips=_TIPS,
     complexity="O(N) for N commands",
-    summary="Show how long commands took, as histograms",
+    summary="Show latency histograms of commands",
     syntax="[command...]",
 )
 def latency_histogram(call: Call) -> Reply:
@@ -123,7 +124,7 @@ def latency_histogram(call: Call) -> Reply:
 
 
 def _is_one_of(spec: Spec, wanted: list[Spec | None]) -> bool:
-    """A container stands for its subcommands."""
+    """Returns whether `spec` is one of `wanted`, or a subcommand of one."""
     return any(each is not None and (spec is each or spec in each.subcommands.values()) for each in wanted)
 
 
@@ -134,8 +135,8 @@ declare_help(
     ("GRAPH <event>", "Draw the spikes of <event>."),
     ("HISTORY <event>", "List the spikes of <event>: Unix time and milliseconds."),
     ("LATEST", "Show the last spike of each event."),
-    ("RESET [<event> ...]", "Forget the spikes of these events, or of all."),
-    ("HISTOGRAM [COMMAND ...]", "Show how long these commands took, or all, as histograms."),
+    ("RESET [<event> ...]", "Clear the spikes of these events, or of all."),
+    ("HISTOGRAM [COMMAND ...]", "Show latency histograms of these commands, or of all."),
 )
 
 
@@ -146,7 +147,7 @@ def _text(name: bytes) -> str:
 # --- the slow log ---
 
 
-container("SLOWLOG", group="server", since="2.2.12", summary="Look at the commands that took long")
+container("SLOWLOG", group="server", since="2.2.12", summary="Inspect the slow log")
 
 
 @command(
@@ -160,11 +161,11 @@ container("SLOWLOG", group="server", since="2.2.12", summary="Look at the comman
     complexity="O(N) for N entries",
     summary="Show the newest entries of the slow log",
     syntax="[count:integer]",
-    history=("4.0.0 Tells the client's address and name",),
+    history=("4.0.0 Returns the client's address and name",),
 )
 def slowlog_get(call: Call) -> Reply:
     at_most(call, 3)
-    count = _SHOWN_ENTRIES
+    count = _DEFAULT_SLOWLOG_COUNT
     if len(call.args) == 3:
         count = at_least(-1, call.args[2], "count should be greater than or equal to -1")
     entries = call.server.timekeeper.slowlog.newest(count)
@@ -203,7 +204,7 @@ def slowlog_reset(call: Call) -> Reply:
 
 declare_help(
     "SLOWLOG", "6.2.0",
-    ("GET [<count>]", ("Show the newest <count> entries, 10 if it is not given, all if it is -1. An entry\n"
+    ("GET [<count>]", ("Show the newest <count> entries, 10 by default, or all for -1. An entry\n"
                       "has an ID, the Unix time, the microseconds that the command took, its arguments,\n"
                       "and the address and name of the client.")),
     ("LEN", "Count the entries."),

@@ -1,8 +1,8 @@
-"""MEMORY but for USAGE: what the process has, in Redis's words.
+"""The MEMORY subcommands other than USAGE, which report the process's memory in Redis's terms.
 
-The figures are those of INFO memory: `total.allocated` is what is resident but for pages of files, as the values
-themselves lie in files. `overhead.hashtable.main` is the keydir's dicts. There is one allocator to speak of, the C
-library's, which tells no more than the system does.
+The values match INFO memory. `total.allocated` is the resident size without file-backed pages, since values are stored
+in files. `overhead.hashtable.main` is the size of the keydir's dicts. The allocator is the C library's, so the
+allocator fields only repeat what the operating system reports.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from respkv.system import platform
 _TIPS: Final = "nondeterministic_output request_policy:all_shards response_policy:special"
 _PEAK_RATIO: Final = 1.5
 _CLIENT_BYTES: Final = 200 << 10
-_NO_ISSUE: Final = b"No problems with memory are found.\n"
+_NO_ISSUE: Final = b"No memory problems were found.\n"
 
 
 @command(
@@ -32,7 +32,7 @@ _NO_ISSUE: Final = b"No problems with memory are found.\n"
     since="4.0.0",
     complexity="O(1)",
     tips=_TIPS,
-    summary="Show what takes how much memory",
+    summary="Show a breakdown of memory usage",
 )
 def memory_stats(call: Call) -> Reply:
     server, memory = call.server, process_memory()
@@ -77,7 +77,7 @@ def memory_stats(call: Call) -> Reply:
 
 
 def _databases(server: CommandContext) -> dict[bytes, Reply]:
-    """What the tables of each database with keys take."""
+    """Returns the memory overhead of the key and expiry indexes for each non-empty database."""
     found: dict[bytes, Reply] = {}
     for number in range(DATABASES_MAX):
         main = expires = keys = 0
@@ -103,20 +103,20 @@ def _databases(server: CommandContext) -> dict[bytes, Reply]:
     group="server",
     since="4.0.0",
     tips=_TIPS,
-    summary="Look for problems with memory",
+    summary="Report memory problems",
 )
 def memory_doctor(call: Call) -> Reply:
     clients, memory = call.server.clients.buffers(), process_memory()
     found = []
     if memory.peak > _PEAK_RATIO * memory.used:
         found.append(
-            "Peak memory: this node once used more than 150% of what it uses now. What it keeps of that is used again "
-            "when it is needed; MEMORY PURGE gives back what can be given back."
+            "Peak memory: this node's peak usage was more than 150% of its current usage. Retained memory is reused "
+            "when needed; MEMORY PURGE releases as much of it as possible."
         )
     if sum(each.total for each in clients) > _CLIENT_BYTES * max(1, len(clients)):
         found.append(
-            "Big client buffers: clients take more than 200K each on average. CLIENT LIST tells which of them send "
-            "very long pipelines or do not take their replies."
+            "Big client buffers: clients use more than 200K each on average. CLIENT LIST shows which of them send "
+            "very long pipelines or do not read their replies."
         )
     if not found:
         return Verbatim(_NO_ISSUE)
@@ -124,7 +124,7 @@ def memory_doctor(call: Call) -> Reply:
     return Verbatim(f"Problems with this node's memory:\n\n{problems}".encode())
 
 
-_ALLOCATOR_COMPLEXITY = "At worst a walk through all memory"
+_ALLOCATOR_COMPLEXITY = "At worst proportional to the allocated memory"
 
 
 @command(
@@ -134,11 +134,11 @@ _ALLOCATOR_COMPLEXITY = "At worst a walk through all memory"
     group="server",
     since="4.0.0",
     tips=_TIPS,
-    summary="Answer that the allocator has no figures",
+    summary="Report that allocator statistics are not supported",
     complexity=_ALLOCATOR_COMPLEXITY,
 )
 def memory_malloc_stats(call: Call) -> Reply:
-    """As Redis answers without jemalloc."""
+    """Replies as Redis does when it is built without jemalloc."""
     return b"Stats not supported for the current allocator"
 
 
@@ -148,7 +148,7 @@ def memory_malloc_stats(call: Call) -> Reply:
     arity=2,
     group="server",
     since="4.0.0",
-    summary="Give free memory back to the system",
+    summary="Release free memory to the operating system",
     tips="request_policy:all_shards response_policy:all_succeeded",
     complexity=_ALLOCATOR_COMPLEXITY,
 )
@@ -160,15 +160,15 @@ def memory_purge(call: Call) -> Reply:
 declare_help(
     "MEMORY",
     "4.0.0",
-    ("DOCTOR", "Look for problems with memory."),
-    ("MALLOC-STATS", "Answer that the allocator has no figures."),
-    ("PURGE", "Give free memory back to the system."),
-    ("STATS", "Show what takes how much memory."),
+    ("DOCTOR", "Report memory problems."),
+    ("MALLOC-STATS", "Report that allocator statistics are not supported."),
+    ("PURGE", "Release free memory to the operating system."),
+    ("STATS", "Show a breakdown of memory usage."),
     (
         "USAGE <key> [SAMPLES <count>]",
         (
-            "Tell how many bytes <key> takes, in files too. Of a large collection\n"
-            "<count> parts are looked at, 5 if not given, 0 is all."
+            "Return the bytes that <key> uses, including on disk. For a large collection,\n"
+            "<count> parts are sampled: 5 by default, or all for 0."
         ),
     ),
 )

@@ -1,7 +1,7 @@
-"""SUBSCRIBE to PUBSUB: messages between clients of all nodes (`respkv.server.events.pubsub`).
+"""The pub/sub commands, which work across all nodes (`respkv.server.events.pubsub`).
 
-Confirmations of subscriptions come even where replies are switched off, as in Redis, and behind the messages that are
-on their way to the client. In the cluster view shard channels belong to the node that leads their slot.
+As in Redis, subscription confirmations are sent even with CLIENT REPLY OFF, and after any messages already pending for
+the client. In the cluster view, a shard channel belongs to the node that leads its slot.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _KINDS: Final = {
     b"UNSUBSCRIBE": CHANNEL, b"PUNSUBSCRIBE": PATTERN, b"SUNSUBSCRIBE": SHARD_CHANNEL,
 }  # fmt: skip
 _FLAGS: Final = "pubsub noscript loading stale"
-_ASKING: Final = "pubsub loading stale"
+_QUERY_FLAGS: Final = "pubsub loading stale"
 _SHARD_CHANNELS: Final = (KeySpec(1, -1, 1, ("not_key",)),)
 
 
@@ -33,19 +33,19 @@ def _confirmation(call: Call, kind: int, verb: bytes, name: bytes | None) -> byt
     return encode(Push([_PREFIX[kind] + verb, name, subscriptions.count(kind)]), call.session.protocol)
 
 
-def _confirmed(call: Call, confirmations: list[bytes]) -> Reply | Later:
-    """The reply: behind the messages that wait. With replies off, they come in the same place as a message."""
+def _reply_with_confirmations(call: Call, confirmations: list[bytes]) -> Reply | Later:
+    """Replies with the confirmations, after any pending messages. With replies off, they are pushed as messages."""
     call.connection.update_slow_path()
     outbox = call.server.outbox
-    said = b"".join(confirmations)
+    encoded = b"".join(confirmations)
     if not call.in_transaction:
-        said = outbox.take(call.connection) + said
+        encoded = outbox.take(call.connection) + encoded
     if not call.is_muted:
-        return Encoded(said)
+        return Encoded(encoded)
     if call.in_transaction:
-        outbox.push(call.connection, said)
+        outbox.push(call.connection, encoded)
     else:
-        call.connection.push(said)
+        call.connection.push(encoded)
     return LATER
 
 
@@ -92,7 +92,7 @@ def subscribe(call: Call) -> Reply | Later:
     for name in call.args[1:]:
         call.server.channels.subscribe(call.connection, kind, name)
         confirmations.append(_confirmation(call, kind, b"subscribe", name))
-    return _confirmed(call, confirmations)
+    return _reply_with_confirmations(call, confirmations)
 
 
 @command(
@@ -140,11 +140,11 @@ def unsubscribe(call: Call) -> Reply | Later:
         if name is not None:
             call.server.channels.unsubscribe(call.connection, kind, name)
         confirmations.append(_confirmation(call, kind, b"unsubscribe", name))
-    return _confirmed(call, confirmations)
+    return _reply_with_confirmations(call, confirmations)
 
 
 def _check_slot(call: Call, names: Sequence[bytes]) -> None:
-    """In the cluster view: raises CROSSSLOT, or MOVED to the node whose clients are to use these shard channels."""
+    """Raises CROSSSLOT or MOVED in the cluster view, unless the shard channels are in one slot that this node leads."""
     if not call.session.cluster_view:
         return
     slots = {slot_of(name) for name in names}
@@ -157,7 +157,7 @@ def _check_slot(call: Call, names: Sequence[bytes]) -> None:
 
 
 def _own_messages(call: Call) -> bytes:
-    """What a publisher has itself subscribed to comes before the reply; of a transaction, behind all replies."""
+    """Takes the publisher's own pending messages, which precede the reply. In a transaction they follow all replies."""
     if call.session.subscriptions is None or call.in_transaction or call.is_muted:
         return b""
     return call.server.outbox.take(call.connection)
@@ -193,38 +193,41 @@ def publish(call: Call) -> Reply | Later:
     if sharded:
         _check_slot(call, [channel])
     messaging = call.server.messaging
-    here = call.server.channels.deliver(channel, message, sharded=sharded)
+    local = call.server.channels.deliver(channel, message, sharded=sharded)
     messages, protocol = _own_messages(call), call.session.protocol
     if messaging.alone:
-        return Encoded(messages + encode(here, protocol)) if messages else here
+        return Encoded(messages + encode(local, protocol)) if messages else local
     answer = call.later()
     messaging.publish_elsewhere(
-        channel, message, sharded=sharded, done=lambda count: answer(Encoded(messages + encode(here + count, protocol)))
+        channel,
+        message,
+        sharded=sharded,
+        done=lambda count: answer(Encoded(messages + encode(local + count, protocol))),
     )
     return LATER
 
 
-# --- questions ---
+# --- introspection ---
 
 
 container(
-    "PUBSUB", group="pubsub", group_category=False, since="2.8.0", summary="Look at channels and their subscribers"
+    "PUBSUB", group="pubsub", group_category=False, since="2.8.0", summary="Inspect channels and their subscribers"
 )
 
 
-def _kind_asked_for(call: Call) -> int:
+def _requested_kind(call: Call) -> int:
     return SHARD_CHANNEL if call.args[1].upper().startswith(b"SHARD") else CHANNEL
 
 
 def _names(call: Call, kind: int, reply: Callable[[set[bytes]], Reply] = list) -> Reply | Later:
-    """`reply` of the names of a kind that somebody has subscribed to."""
+    """Replies with `reply` applied to the names of `kind` that have subscribers."""
     at_most(call, 3)
     pattern = call.args[2] if len(call.args) == 3 else None
-    messaging, here = call.server.messaging, set(call.server.channels.active(kind, pattern))
+    messaging, local = call.server.messaging, set(call.server.channels.active(kind, pattern))
     if messaging.alone or call.session.cluster_view:
-        return reply(here)
+        return reply(local)
     answer = call.later()
-    messaging.names_elsewhere(kind, pattern, lambda names: answer(reply(here | names)))
+    messaging.names_elsewhere(kind, pattern, lambda names: answer(reply(local | names)))
     return LATER
 
 
@@ -232,7 +235,7 @@ def _names(call: Call, kind: int, reply: Callable[[set[bytes]], Reply] = list) -
     "PUBSUB|CHANNELS",
     kind="server",
     arity=-2,
-    flags=_ASKING,
+    flags=_QUERY_FLAGS,
     group="pubsub",
     since="2.8.0",
     summary="List the channels that have subscribers",
@@ -243,7 +246,7 @@ def _names(call: Call, kind: int, reply: Callable[[set[bytes]], Reply] = list) -
     "PUBSUB|SHARDCHANNELS",
     kind="server",
     arity=-2,
-    flags=_ASKING,
+    flags=_QUERY_FLAGS,
     group="pubsub",
     since="7.0.0",
     summary="List the shard channels that have subscribers",
@@ -251,14 +254,14 @@ def _names(call: Call, kind: int, reply: Callable[[set[bytes]], Reply] = list) -
     syntax="[pattern]",
 )
 def pubsub_channels(call: Call) -> Reply | Later:
-    return _names(call, _kind_asked_for(call))
+    return _names(call, _requested_kind(call))
 
 
 @command(
     "PUBSUB|NUMPAT",
     kind="server",
     arity=2,
-    flags=_ASKING,
+    flags=_QUERY_FLAGS,
     group="pubsub",
     since="2.8.0",
     summary="Count the patterns that have subscribers",
@@ -271,7 +274,7 @@ def pubsub_numpat(call: Call) -> Reply | Later:
     "PUBSUB|NUMSUB",
     kind="server",
     arity=-2,
-    flags=_ASKING,
+    flags=_QUERY_FLAGS,
     group="pubsub",
     since="2.8.0",
     summary="Count the subscribers of channels",
@@ -282,7 +285,7 @@ def pubsub_numpat(call: Call) -> Reply | Later:
     "PUBSUB|SHARDNUMSUB",
     kind="server",
     arity=-2,
-    flags=_ASKING,
+    flags=_QUERY_FLAGS,
     group="pubsub",
     since="7.0.0",
     summary="Count the subscribers of shard channels",
@@ -290,13 +293,13 @@ def pubsub_numpat(call: Call) -> Reply | Later:
     syntax="[shardchannel...]",
 )
 def pubsub_numsub(call: Call) -> Reply | Later:
-    messaging, kind, names = call.server.messaging, _kind_asked_for(call), call.args[2:]
-    here = messaging.counts(kind, names)
+    messaging, kind, names = call.server.messaging, _requested_kind(call), call.args[2:]
+    local = messaging.counts(kind, names)
     if messaging.alone or call.session.cluster_view:
-        return _pairs(names, here)
+        return _pairs(names, local)
     answer = call.later()
     messaging.counts_elsewhere(
-        kind, names, lambda counts: answer(_pairs(names, map(sum, zip(here, counts, strict=True))))
+        kind, names, lambda counts: answer(_pairs(names, map(sum, zip(local, counts, strict=True))))
     )
     return LATER
 
@@ -310,7 +313,7 @@ declare_help(
     "6.2.0",
     ("CHANNELS [<pattern>]", "List the channels that have subscribers, all or those that match."),
     ("NUMPAT", "Count the patterns that have subscribers."),
-    ("NUMSUB [<channel> ...]", "Count the subscribers of each channel, without those of patterns."),
+    ("NUMSUB [<channel> ...]", "Count the subscribers of each channel, excluding pattern subscribers."),
     ("SHARDCHANNELS [<pattern>]", "List the shard channels that have subscribers, all or those that match."),
     ("SHARDNUMSUB [<shardchannel> ...]", "Count the subscribers of each shard channel."),
     group_category=False,

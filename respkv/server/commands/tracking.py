@@ -1,4 +1,4 @@
-"""CLIENT TRACKING and what belongs to it: server-assisted client-side caching (`respkv.server.events.tracking`)."""
+"""CLIENT TRACKING and related subcommands, for client-side caching (`respkv.server.events.tracking`)."""
 
 from __future__ import annotations
 
@@ -22,12 +22,15 @@ _FLAGS = "loading stale noscript"
     flags=_FLAGS,
     group="connection",
     since="6.0.0",
-    summary="Switch client-side caching on or off",
+    summary="Enable or disable client-side caching",
     complexity="O(1) without prefixes",
     syntax="(status: ON | OFF) [REDIRECT client-id:integer] [PREFIX prefix]... [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
 )
 def client_tracking(call: Call) -> Reply | Later:
-    """Turning it on is answered when this node hears of all changes, so that nothing is in doubt at once."""
+    """Enables or disables tracking.
+
+    The reply to ON waits for every shard's change feed, because establishing a feed invalidates the client's cache.
+    """
     tracker, prefixes = _options(call)
     switch = call.args[2].upper()
     if switch == b"OFF":
@@ -36,15 +39,15 @@ def client_tracking(call: Call) -> Reply | Later:
         return OK
     if switch != b"ON":
         raise errors.syntax()
-    known = call.server.tracking.trackers.get(call.session.id)
-    _check(tracker, known, prefixes)
+    current = call.server.tracking.trackers.get(call.session.id)
+    _check(tracker, current, prefixes)
     if tracker.bcast and not prefixes:
         prefixes = [b""]
-    if known is not None:
-        prefixes = [*known.prefixes, *prefixes]
-        tracker.holds, tracker.caching = known.holds, known.caching
+    if current is not None:
+        prefixes = [*current.prefixes, *prefixes]
+        tracker.holds, tracker.caching = current.holds, current.caching
     ready = call.server.feed.begin()
-    call.server.tracking.turn_on(tracker, prefixes)  # at once: more commands may be under way
+    call.server.tracking.turn_on(tracker, prefixes)  # before the reply: pipelined commands may follow
     call.connection.update_slow_path()
     if call.in_transaction:
         call.server.tracking.distrust(call.connection)
@@ -56,7 +59,7 @@ def client_tracking(call: Call) -> Reply | Later:
 
 
 def _options(call: Call) -> tuple[Tracker, list[bytes]]:
-    """What is asked for, and the prefixes. Raises RespError."""
+    """Parses the options into a tracker and its prefixes. Raises RespError if they are invalid."""
     tracker = Tracker(call.connection, call.server.tracking.mark_of(call.session.id))
     prefixes: list[bytes] = []
     words = iter(call.args[3:])
@@ -82,21 +85,21 @@ def _options(call: Call) -> tuple[Tracker, list[bytes]]:
 _SWITCHES = {b"BCAST": "bcast", b"OPTIN": "optin", b"OPTOUT": "optout", b"NOLOOP": "noloop"}
 
 
-def _check(tracker: Tracker, known: Tracker | None, prefixes: list[bytes]) -> None:
-    """Raises RespError for options that do not go together, or not with what the client has asked for before."""
+def _check(tracker: Tracker, current: Tracker | None, prefixes: list[bytes]) -> None:
+    """Raises RespError if the options conflict with each other or with the client's current tracking mode."""
     if prefixes and not tracker.bcast:
         raise errors.generic("PREFIX option requires BCAST mode to be enabled")
     again = "before disabling tracking for this client, and then re-enabling it with a different mode."
-    if known is not None and known.bcast != tracker.bcast:
+    if current is not None and current.bcast != tracker.bcast:
         raise errors.generic("You can't switch BCAST mode on/off " + again)
     if tracker.bcast and (tracker.optin or tracker.optout):
         raise errors.generic("OPTIN and OPTOUT are not compatible with BCAST")
     if tracker.optin and tracker.optout:
         raise errors.generic("You can't specify both OPTIN mode and OPTOUT mode")
-    if known is not None and ((tracker.optin and known.optout) or (tracker.optout and known.optin)):
+    if current is not None and ((tracker.optin and current.optout) or (tracker.optout and current.optin)):
         raise errors.generic("You can't switch OPTIN/OPTOUT mode " + again)
     for at, prefix in enumerate(prefixes):
-        _check_overlap(prefix, known.prefixes if known is not None else (), "an existing prefix")
+        _check_overlap(prefix, current.prefixes if current is not None else (), "an existing prefix")
         _check_overlap(prefix, prefixes[at + 1 :], "another provided prefix")
 
 
@@ -141,7 +144,7 @@ def client_caching(call: Call) -> Reply:
     flags=_FLAGS,
     group="connection",
     since="6.0.0",
-    summary="Tell which client gets the invalidations for this one",
+    summary="Return the ID of the client that receives this connection's invalidations",
 )
 def client_getredir(call: Call) -> Reply:
     tracker = call.session.tracker
@@ -155,7 +158,7 @@ def client_getredir(call: Call) -> Reply:
     flags=_FLAGS,
     group="connection",
     since="6.2.0",
-    summary="Show how the keys of this connection are tracked",
+    summary="Show the tracking settings of this connection",
 )
 def client_trackinginfo(call: Call) -> Reply:
     tracker = call.session.tracker
@@ -165,7 +168,7 @@ def client_trackinginfo(call: Call) -> Reply:
 
 
 def _flags(tracker: TrackingState) -> OrderedSet:
-    """In Redis's order."""
+    """Returns the flags of CLIENT TRACKINGINFO, in Redis's order."""
     flags = {
         b"on": True,
         b"bcast": tracker.bcast,

@@ -1,7 +1,7 @@
-"""MULTI and EXEC, WATCH and UNWATCH, DISCARD.
+"""MULTI, EXEC, DISCARD, WATCH and UNWATCH.
 
-Commands are queued by `respkv.server.dispatch.general`; `respkv.server.dispatch.plan` says what of a transaction is
-atomic, and `respkv.shard.state.watches` what makes EXEC answer null.
+`respkv.server.dispatch.general` queues the commands, `respkv.server.dispatch.plan` decides which parts of a transaction
+are atomic, and `respkv.shard.state.watches` decides when EXEC returns null.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def multi(call: Call) -> Reply:
     flags=_FLAGS,
     group="transactions",
     since="2.0.0",
-    summary="Forget the commands queued since MULTI",
+    summary="Discard the commands queued since MULTI",
     complexity="O(N) for N commands",
 )
 def discard(call: Call) -> Reply:
@@ -62,7 +62,7 @@ def discard(call: Call) -> Reply:
     group="transactions",
     since="1.2.0",
     summary="Run the commands queued since MULTI",
-    complexity="That of the queued commands",
+    complexity="Depends on the queued commands",
 )
 def exec_(call: Call) -> Reply | Later:
     queue, watched = call.session.transaction, call.session.watched
@@ -70,7 +70,7 @@ def exec_(call: Call) -> Reply | Later:
         raise errors.exec_without_multi()
     _end(call)
     if queue.aborted:
-        raise _broken(call)
+        raise _abort_error(call)
     server = call.server
     plan = Plan(
         call.connection,
@@ -90,12 +90,15 @@ def exec_(call: Call) -> Reply | Later:
             if call.server.monitors:
                 call.server.monitors.show(call.connection.session.address, spec, args, database)
         if tracker is not None:
-            tracker.caching = False  # until the commands are run
+            tracker.caching = False  # set again when the commands execute
     return Execution(call, _batch(call), plan, queue.bytes, server.proposers, server.timekeeper).start()
 
 
-def _broken(call: Call) -> RespError:
-    """Why a transaction is not run of which a command was refused: a script may have been in its way, and still be."""
+def _abort_error(call: Call) -> RespError:
+    """Returns the EXECABORT error for a transaction with a rejected command.
+
+    The error includes the reason if EXEC itself would be refused now, for example because a script is still running.
+    """
     try:
         for proposer in call.server.proposers:
             check_admission(proposer, COMMANDS[b"EXEC"])
@@ -110,7 +113,7 @@ def _end(call: Call) -> None:
 
 
 def _batch(call: Call) -> PipelineBatch:
-    """EXEC and WATCH are never run by EXEC: what they belong to is a batch."""
+    """Returns the call's pipeline batch. EXEC and WATCH always have one, as they never run inside a transaction."""
     return cast("PipelineBatch", call.batch)
 
 
@@ -123,8 +126,8 @@ def _batch(call: Call) -> PipelineBatch:
     access="RO",
     group="transactions",
     since="2.2.0",
-    complexity="O(1) a key",
-    summary="Let EXEC run only if keys stay as they are",
+    complexity="O(1) for each key",
+    summary="Watch keys, so that EXEC aborts if any of them changes",
     syntax="key...",
 )
 def watch(call: Call) -> Reply | Later:
@@ -140,7 +143,7 @@ def watch(call: Call) -> Reply | Later:
 
 
 def _by_shard(call: Call, keys: Sequence[bytes]) -> dict[ShardHandle, list[bytes]]:
-    """Raises CROSSSLOT and MOVED, in the cluster view."""
+    """Groups `keys` by shard. In the cluster view, raises CROSSSLOT or MOVED."""
     if call.session.cluster_view and keys:
         return {call.server.router.owning_shard(call.session, keys): list(keys)}
     found: dict[ShardHandle, list[bytes]] = {}
@@ -150,7 +153,7 @@ def _by_shard(call: Call, keys: Sequence[bytes]) -> dict[ShardHandle, list[bytes
 
 
 class Watching(MultiStepCall):
-    """One WATCH: asks each shard's leader what its keys, as they are stored, are now."""
+    """One WATCH call: fetches the current fingerprint and version of each stored key from its shard's leader."""
 
     def __init__(self, call: Call, batch: PipelineBatch, keys: dict[ShardHandle, list[bytes]]) -> None:
         super().__init__(call, batch)
@@ -166,7 +169,7 @@ class Watching(MultiStepCall):
         for token, (proposer, keys) in enumerate(self._keys.items()):
             operation = [WATCH_OP, *keys]
             if has_writes_in_flight(call.connection, self._batch, proposer):
-                proposer.write(self, token, operation)  # behind what this client wrote before
+                proposer.write(self, token, operation)  # ordered after this client's earlier writes
             else:
                 proposer.read(self, token, operation)
         self.pending -= 1
@@ -176,8 +179,8 @@ class Watching(MultiStepCall):
             if isinstance(result, RespError):
                 return result
         for keys, result in zip(self._keys.values(), self._results, strict=True):
-            for key, fingerprint, stamp in zip(keys, result[::2], result[1::2], strict=True):
-                call.session.watched[key] = Watched(key, fingerprint, stamp)
+            for key, fingerprint, version in zip(keys, result[::2], result[1::2], strict=True):
+                call.session.watched[key] = Watched(key, fingerprint, version)
         return OK
 
 
@@ -188,7 +191,7 @@ class Watching(MultiStepCall):
     flags=_FLAGS,
     group="transactions",
     since="2.2.0",
-    summary="Forget the watched keys",
+    summary="Stop watching all keys",
 )
 def unwatch(call: Call) -> Reply:
     call.session.watched = {}

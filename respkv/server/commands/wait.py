@@ -1,9 +1,9 @@
-"""WAIT and WAITAOF: how many replicas, beside the leaders, hold what this connection has written.
+"""WAIT and WAITAOF: wait until a number of followers have this connection's writes.
 
-An acknowledged write is on a majority of its shard's replicas already, so on three replicas `WAIT 1` answers at once;
-`WAIT 2` waits for the last one. Which shards a connection has written to is not kept: the answer is the least of all
-shards (in the cluster view: of those that this node leads), and counts what others have written meanwhile. So it is
-never too high. A replica holds a write when its journal has it as durably as `appendfsync` asks.
+An acknowledged write is already on a majority of its shard's replicas, so with three replicas `WAIT 1` returns
+immediately and `WAIT 2` waits for the last follower. The shards that a connection has written to are not tracked. The
+result is the minimum over all shards (in the cluster view, those that this node leads) and also covers other clients'
+writes, so it is never too high. A replica has a write when it is in its journal as durably as `appendfsync` requires.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _FOREVER = float("inf")
     since="3.0.0",
     categories="connection",
     tips="request_policy:all_shards response_policy:agg_min",
-    summary="Wait until replicas have what this connection has written",
+    summary="Wait until replicas have this connection's writes",
     syntax="numreplicas:integer timeout:integer",
 )
 def wait(call: Call) -> Later:
@@ -51,20 +51,22 @@ def wait(call: Call) -> Later:
     since="7.2.0",
     categories="connection",
     tips="request_policy:all_shards response_policy:agg_min",
-    summary="Wait until leaders and replicas have on their disks what this connection has written",
+    summary="Wait until leaders and replicas have this connection's writes on disk",
     syntax="numlocal:integer numreplicas:integer timeout:integer",
 )
 def waitaof(call: Call) -> Later:
-    """With `appendfsync always`, as a replica that has a write has it on its disk then."""
+    """Requires `appendfsync always`, under which a replica that has acknowledged a write has it on disk."""
     integer_between(call.args[1], 0, 1)
     wanted = at_least(0, call.args[2], "value is out of range, must be positive")
     if call.server.config.config.appendfsync != "always":
-        raise errors.generic("WAITAOF cannot be used unless appendfsync is 'always': nobody knows what is on the disks")
+        raise errors.generic(
+            "WAITAOF cannot be used unless appendfsync is 'always': otherwise replicas do not report what is on disk"
+        )
     return _start(call, wanted, call.args[3], lambda count: [1, count])
 
 
 def _start(call: Call, wanted: int, timeout: bytes, reply: Callable[[int], Reply]) -> Later:
-    """Raises RespError."""
+    """Starts to wait for `wanted` followers. Raises RespError for an invalid timeout."""
     timeout_ms = integer_else(timeout, "timeout is not an integer or out of range")
     if timeout_ms < 0:
         raise errors.generic("timeout is negative")
@@ -81,38 +83,38 @@ def _start(call: Call, wanted: int, timeout: bytes, reply: Callable[[int], Reply
 
 
 class _Waiting:
-    """One client that waits until `deadline` (`Clock.now`) at the longest."""
+    """One client's WAIT or WAITAOF, which ends at `deadline` (`Clock.now`) at the latest."""
 
     def __init__(self, call: Call, deadline: float) -> None:
         self._call = call
         self._deadline = deadline
         self._proposers = [each for each in call.server.proposers if each.leads or not call.session.cluster_view]
-        self._before: InternalBatch | None = None  # stands behind the writes that have no outcome yet
-        self._unblocked: asyncio.Future[bool] = asyncio.get_running_loop().create_future()  # whether as an error
+        self._barrier: InternalBatch | None = None  # ordered after the client's writes in flight
+        self._unblocked: asyncio.Future[bool] = asyncio.get_running_loop().create_future()  # True for UNBLOCK ERROR
         call.session.blocked.append(self._unblock)
         for proposer in self._proposers:
             if has_writes_in_flight(call.connection, call.batch, proposer):
-                self._before = self._before or InternalBatch()
-                proposer.write(self._before, 0, [b"DBSIZE"])
+                self._barrier = self._barrier or InternalBatch()
+                proposer.write(self._barrier, 0, [b"DBSIZE"])
 
     def _unblock(self, as_error: bool) -> None:
-        """Ends it: its time is over, or CLIENT UNBLOCK says so."""
+        """Ends the wait, on completion, on timeout or for CLIENT UNBLOCK."""
         self._call.session.blocked.remove(self._unblock)
         self._unblocked.set_result(as_error)
 
-    def _given_up(self) -> bool:
-        """Whether the time is over, the client gone, or told to go on."""
+    def _should_stop(self) -> bool:
+        """Returns whether the wait has timed out, or the client has disconnected or been unblocked."""
         gone = self._call.session.id not in self._call.server.clients or self._call.connection.half_closed
         return gone or self._unblocked.done() or Clock.now() >= self._deadline
 
     async def followers(self, wanted: int) -> int | None:
-        """How many hold it all on each shard; None if the client is to get an error instead."""
-        if self._before is not None:
-            left_s = None if self._deadline == _FOREVER else max(0.0, self._deadline - Clock.now())
-            ends: list[asyncio.Future[Any]] = [self._before.completed, self._unblocked]
-            await asyncio.wait(ends, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+        """Returns the minimum number of up-to-date followers over the shards, or None after CLIENT UNBLOCK ERROR."""
+        if self._barrier is not None:
+            remaining_s = None if self._deadline == _FOREVER else max(0.0, self._deadline - Clock.now())
+            ends: list[asyncio.Future[Any]] = [self._barrier.completed, self._unblocked]
+            await asyncio.wait(ends, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
         shards = [proposer.shard for proposer in self._proposers]
-        count = await self._call.server.acks.followers(shards, wanted, self._given_up)
+        count = await self._call.server.acks.followers(shards, wanted, self._should_stop)
         if not self._unblocked.done():
             self._unblock(as_error=False)
         return None if self._unblocked.result() else count

@@ -1,1 +1,1 @@
-"""What clients are told unasked."""
+"""Messages pushed to clients: pub/sub, keyspace notifications, cache invalidations and MONITOR output."""

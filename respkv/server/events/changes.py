@@ -1,18 +1,18 @@
-"""Where a node with clients that cache learns of every change: from the leader of each shard.
+"""The feed of changed keys, from each shard's leader to the nodes whose clients use client-side caching.
 
-A node that caches tells all others so (`WANTS`). From then on each leader sends it the keys of every entry that it
-applies, in order, and ten times per second that there was nothing else (`CHANGED` without keys). What a leader says
-bears its term, and a generation that moves when something for this node had to be dropped, or this node did not want to
-hear for a while. `Tracking.doubt` is called when it is not certain that a shard's changes have all come:
+A node with such clients subscribes with `WANTS`. Each leader then sends it the keys of every applied entry, in order,
+and a heartbeat (`CHANGED` without keys) ten times per second. Messages carry the leader's term and a generation, which
+increases when a message for that node was dropped or the node unsubscribed.
 
-- the link to the node that they came from broke;
-- they come from another leader, in another term or generation than before;
-- nothing has come for `SILENT_S`. A leader that no majority follows any more keeps silent.
+`Tracking.doubt` invalidates a shard's cached keys whenever changes may have been missed:
+- the link to the node that sent them broke;
+- the leader, the term or the generation changed;
+- nothing has arrived for `SILENT_S`. A leader that has lost its majority stops sending heartbeats.
 
-Why that is enough: a client's read is remembered before it is sent to the leader. Whatever that leader applies later is
-sent here or puts the link, and so the shard, in doubt; if it learns only later that this node caches, what it says
-first does. What another leader applies bears another term. So a cached value may be stale for as long as a message is
-on its way; for about `SILENT_S` more where this node is cut off from the leader; never for good.
+This is sufficient because a client's read is tracked before it is sent to the leader. Every later change on that leader
+is either delivered here or causes an invalidation. If the leader receives the subscription after the read, its first
+message causes one. Changes on another leader carry another term. A cached value can therefore be stale while a message
+is in flight, and for about `SILENT_S` longer if this node is cut off from the leader, but never indefinitely.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ _Source = tuple[str, int, int]  # node, term, generation
 
 
 class Feed:
-    """Both sides: what this node sends as a leader, and what its own clients are told.
+    """Sends key changes from the shards that this node leads, and receives them for this node's tracking clients.
 
     Attributes:
-        caches: whether this node wants to hear of changes.
-        watchers: the nodes that do.
+        caches: whether this node is subscribed to changes.
+        watchers: the other nodes that are subscribed.
         wants_changed: called when `caches` has changed.
     """
 
@@ -53,22 +53,22 @@ class Feed:
         self._tracking = tracking
         self._generations: dict[tuple[str, int], int] = {}
         self._sources: list[_Source | None] = [None] * len(proposers)
-        self._heard_at = [float("-inf")] * len(proposers)
-        self._ready: list[tuple[float, Callable[[], None]]] = []  # until when they wait, and what to call then
+        self._received_at = [float("-inf")] * len(proposers)
+        self._ready: list[tuple[float, Callable[[], None]]] = []  # deadline and callback of each `when_ready`
         self._needed_at = float("-inf")
         peer_messages.handlers[CHANGED] = self._on_changed
 
     @property
     def active(self) -> bool:
-        """Whether anybody wants to know of the changes that are applied here."""
+        """Whether any node, including this one, is subscribed to the changes applied here."""
         return self.caches or bool(self.watchers)
 
     # -- as a leader
 
     def changed(self, shard: int, term: int, keys: list[tuple[bytes, bytes]], *, whole: bool) -> None:
-        """The leader of `shard` in `term`, which is on this node, has applied changes."""
+        """Publishes changes that this node has applied as leader of `shard` in `term`. `whole` means a flush."""
         if self.caches:
-            self._hear(shard, (self._node, term, 0))
+            self._note_source(shard, (self._node, term, 0))
             self._tracking.changed(shard, keys, whole=whole)
         for peer in self.watchers:
             self._send(peer, shard, term, keys, whole)
@@ -76,24 +76,24 @@ class Feed:
     def _send(self, peer: str, shard: int, term: int, keys: list[tuple[bytes, bytes]], whole: bool) -> None:
         generation = self._generations.get((peer, shard), 0)
         if not self._peer_messages.send(peer, (CHANGED, shard, term, generation, whole, keys)):
-            self._miss(peer, shard)
+            self._advance_generation(peer, shard)
 
-    def _miss(self, peer: str, shard: int) -> None:
+    def _advance_generation(self, peer: str, shard: int) -> None:
         self._generations[peer, shard] = self._generations.get((peer, shard), 0) + 1
 
     def watched_by(self, peer: str, wants: bool) -> None:
-        """Node `peer` has clients that cache, or none any more."""
+        """Subscribes node `peer` to changes, or unsubscribes it."""
         if not wants:
             self.watchers.discard(peer)
             for proposer in self._proposers:
-                self._miss(peer, proposer.shard)
+                self._advance_generation(peer, proposer.shard)
             return
         self.watchers.add(peer)
-        for shard, term in self._led():
+        for shard, term in self._led_shards():
             self._send(peer, shard, term, [], whole=False)
 
-    def _led(self) -> list[tuple[int, int]]:
-        """Shard and term of each that is led here, and knows that it is."""
+    def _led_shards(self) -> list[tuple[int, int]]:
+        """Returns (shard, term) for each shard that this node leads with recently confirmed leadership."""
         found = []
         for proposer in self._proposers:
             group = proposer.group
@@ -103,25 +103,25 @@ class Feed:
                 found.append((proposer.shard, group.term))
         return found
 
-    # -- as a node with clients that cache
+    # -- as a subscriber
 
     def begin(self) -> bool:
-        """From now on this node wants to hear of changes. Whether it hears of all shards' by now."""
+        """Subscribes this node to changes. Returns whether every shard's feed is already established."""
         self._needed_at = Clock.now()
         if not self.caches:
             self.caches = True
             self.wants_changed()
-            for shard, term in self._led():
-                self._hear(shard, (self._node, term, 0))
+            for shard, term in self._led_shards():
+                self._note_source(shard, (self._node, term, 0))
         return all(self._sources)
 
     def when_ready(self, call: Callable[[], None]) -> None:
-        """Calls `call` when all shards' changes are heard of, or that takes too long."""
+        """Calls `call` when every shard's feed is established, or after `READY_S` at the latest."""
         self._ready.append((Clock.now() + READY_S, call))
 
-    def _hear(self, shard: int, source: _Source) -> None:
+    def _note_source(self, shard: int, source: _Source) -> None:
         known = self._sources[shard]
-        self._heard_at[shard] = Clock.now()
+        self._received_at[shard] = Clock.now()
         if known != source:
             self._sources[shard] = source
             self._tracking.doubt(shard)
@@ -131,10 +131,10 @@ class Feed:
         _, shard, term, generation, whole, keys = message
         known = self._sources[shard]
         if self.caches and (known is None or term >= known[1]):
-            self._hear(shard, (peer, term, generation))
+            self._note_source(shard, (peer, term, generation))
             self._tracking.changed(shard, keys, whole=whole)
 
-    def _lose(self, shard: int) -> None:
+    def _drop_source(self, shard: int) -> None:
         self._sources[shard] = None
         self._tracking.doubt(shard)
 
@@ -142,7 +142,7 @@ class Feed:
         self.watchers.discard(peer)
         for shard, source in enumerate(self._sources):
             if source is not None and source[0] == peer:
-                self._lose(shard)
+                self._drop_source(shard)
 
     def _call_ready(self) -> None:
         now, done = Clock.now(), all(self._sources)
@@ -151,23 +151,23 @@ class Feed:
         for call in calls:
             call()
 
-    # -- time
+    # -- timers
 
     def tick(self) -> None:
-        """To be called about ten times per second."""
+        """Sends heartbeats, detects silent leaders and ends an unused subscription. Call about ten times per second."""
         if not self.active:
             return
-        for shard, term in self._led():
+        for shard, term in self._led_shards():
             if self.caches:
-                self._hear(shard, (self._node, term, 0))
+                self._note_source(shard, (self._node, term, 0))
             for peer in self.watchers:
                 self._send(peer, shard, term, [], whole=False)
         if not self.caches:
             return
         now = Clock.now()
         for shard, source in enumerate(self._sources):
-            if source is not None and now - self._heard_at[shard] > SILENT_S:
-                self._lose(shard)
+            if source is not None and now - self._received_at[shard] > SILENT_S:
+                self._drop_source(shard)
         self._call_ready()
         if self._tracking.trackers:
             self._needed_at = now

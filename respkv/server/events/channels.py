@@ -1,7 +1,7 @@
-"""Who of this node's clients listens to what: channels, patterns and shard channels.
+"""The subscriptions of this node's clients to channels, patterns and shard channels.
 
-A message is delivered to each subscription that it matches, in the order in which they were made, encoded once for each
-protocol. Which node a message comes from is none of this module's business.
+A message is delivered to each matching subscription in subscription order, and is encoded once per protocol version.
+Delivery between nodes is in `respkv.server.events.pubsub`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from respkv.resp.encoder import encode
 from respkv.server.clients.connection import Connection
 from respkv.server.session.subscriptions import CHANNEL, KINDS, PATTERN, SHARD_CHANNEL, Subscriptions
 
-_Listeners = dict[Connection, None]  # in the order of their coming
+_Subscribers = dict[Connection, None]  # in subscription order
 
 
 class Channels:
@@ -26,7 +26,7 @@ class Channels:
 
     def __init__(self, push: Callable[[Connection, bytes], None]) -> None:
         self._push = push
-        self._listeners: tuple[dict[bytes, _Listeners], ...] = ({}, {}, {})
+        self._subscribers: tuple[dict[bytes, _Subscribers], ...] = ({}, {}, {})
         self._matchers: dict[bytes, Matcher] = {}
 
     # -- subscriptions
@@ -36,7 +36,7 @@ class Channels:
         if session.subscriptions is None:
             session.subscriptions = Subscriptions()
         session.subscriptions.names[kind][name] = None
-        self._listeners[kind].setdefault(name, {})[connection] = None
+        self._subscribers[kind].setdefault(name, {})[connection] = None
         if kind == PATTERN and name not in self._matchers:
             self._matchers[name] = matcher(name)
 
@@ -45,17 +45,17 @@ class Channels:
         if subscriptions is None or name not in subscriptions.names[kind]:
             return
         del subscriptions.names[kind][name]
-        listeners = self._listeners[kind][name]
+        listeners = self._subscribers[kind][name]
         del listeners[connection]
         if not listeners:
-            del self._listeners[kind][name]
+            del self._subscribers[kind][name]
             if kind == PATTERN:
                 del self._matchers[name]
         if not subscriptions:
             connection.session.subscriptions = None
 
     def leave(self, connection: Connection) -> None:
-        """The client is gone, or begins anew."""
+        """Removes all subscriptions of a client that has disconnected or sent RESET."""
         subscriptions = connection.session.subscriptions
         if subscriptions is not None:
             for kind in KINDS:
@@ -63,25 +63,25 @@ class Channels:
                     self.unsubscribe(connection, kind, name)
 
     def subscriptions_of(self, connection: Connection) -> Iterator[tuple[bytes, bool]]:
-        """All that the client listens to, and whether it is a pattern."""
+        """Yields (name, whether it is a pattern) for each subscription of the client."""
         subscriptions = connection.session.subscriptions
         if subscriptions is not None:
             for kind in KINDS:
                 for name in subscriptions.names[kind]:
                     yield name, kind == PATTERN
 
-    # -- questions
+    # -- queries
 
     def active(self, kind: int, pattern: bytes | None = None) -> list[bytes]:
-        """The names of a kind that somebody has subscribed to; those that match `pattern`."""
-        names = self._listeners[kind]
+        """Returns the names of `kind` that have subscribers, filtered by `pattern` if one is given."""
+        names = self._subscribers[kind]
         return list(names) if pattern is None else list(filter(matcher(pattern), names))
 
     def listeners(self, kind: int, name: bytes) -> int:
-        return len(self._listeners[kind].get(name, ()))
+        return len(self._subscribers[kind].get(name, ()))
 
     def audience(self, channel: bytes, *, sharded: bool = False) -> int:
-        """How often `deliver` would send a message."""
+        """Returns the number of subscriptions that a message on `channel` would be delivered to."""
         if sharded:
             return self.listeners(SHARD_CHANNEL, channel)
         patterns = [pattern for pattern, matches in self._matchers.items() if matches(channel)]
@@ -90,9 +90,9 @@ class Channels:
     # -- messages
 
     def deliver(self, channel: bytes, message: bytes, *, sharded: bool = False, standalone_only: bool = False) -> int:
-        """Sends `message` to all who listen to `channel`; returns how many times.
+        """Sends `message` to the subscribers of `channel` and returns the number of deliveries.
 
-        `standalone_only` leaves out clients of the cluster view.
+        `standalone_only` skips clients of the cluster view.
         """
         if sharded:
             return self._send(SHARD_CHANNEL, channel, [b"smessage", channel, message], False)
@@ -103,7 +103,7 @@ class Channels:
         return count
 
     def _send(self, kind: int, name: bytes, items: list[bytes], standalone_only: bool) -> int:
-        listeners = self._listeners[kind].get(name)
+        listeners = self._subscribers[kind].get(name)
         if not listeners:
             return 0
         wire: dict[int, bytes] = {}

@@ -35,7 +35,7 @@ def flush_logger(session: Session, command: str, database: int) -> Callable[[Rep
     def log_reply(reply: Reply) -> None:
         if not isinstance(reply, RespError):
             event.warning("flush")
-        elif reply != errors.syntax():  # which has deleted nothing
+        elif reply != errors.syntax():  # a syntax error has deleted nothing
             event.warning("flush", error=reply.text)
 
     return log_reply

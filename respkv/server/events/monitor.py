@@ -1,7 +1,7 @@
-"""MONITOR: every command that this node's clients run, told to those who watch, as it begins to run.
+"""MONITOR: streams each command of this node's clients to the monitoring clients as it starts to execute.
 
-Not shown: commands that are refused before they run, and administrative ones, as in Redis. Passwords are replaced by
-`(redacted)`. While somebody monitors, no connection takes the fast way (`Connection.set_slow_path`).
+As in Redis, administrative commands and commands rejected before execution are not shown, and passwords are replaced by
+`(redacted)`. While any client monitors, all connections use the slow path.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from respkv.server.events.outbox import Outbox
 
 REDACTED: Final = b"(redacted)"
 
-_PRINTED: Final = {ord("\\"): b"\\\\", ord('"'): b'\\"', 10: b"\\n", 13: b"\\r", 9: b"\\t", 7: b"\\a", 8: b"\\b"}
-_SHOWN: Final = tuple(
-    _PRINTED.get(byte) or (bytes((byte,)) if 0x20 <= byte < 0x7F else b"\\x%02x" % byte) for byte in range(256)
+_ESCAPES: Final = {ord("\\"): b"\\\\", ord('"'): b'\\"', 10: b"\\n", 13: b"\\r", 9: b"\\t", 7: b"\\a", 8: b"\\b"}
+_ESCAPED_BYTES: Final = tuple(
+    _ESCAPES.get(byte) or (bytes((byte,)) if 0x20 <= byte < 0x7F else b"\\x%02x" % byte) for byte in range(256)
 )
 
 
 class Monitors:
-    """The clients of one node that monitor.
+    """The clients of one node that are in MONITOR mode.
 
     Args:
-        changed: called with whether there are any.
+        changed: called with True when a monitor is added, and with False when the last one is removed.
     """
 
     def __init__(self, outbox: Outbox, changed: Callable[[bool], None]) -> None:
@@ -52,10 +52,10 @@ class Monitors:
                 self._changed(False)
 
     def show(self, address: str, spec: Spec, args: Sequence[bytes], database: int) -> None:
-        """A command of the client at `address`, or of `lua`, that is about to run."""
+        """Sends monitors a command that is about to execute. `address` is the client's, or `lua` for a script."""
         if "admin" in spec.flags or ("skip_monitor" in spec.flags and spec.group != "scripting"):
             return
-        words = [args[0], *redacted([spec.name.encode(), *args[1:]])[1:]]  # it may have another name here
+        words = [args[0], *redacted([spec.name.encode(), *args[1:]])[1:]]  # the command may be renamed
         text = monitor_line(time.time_ns(), database, address, words)
         line = encode(Simple(text), 2)
         for monitor in self._connections:
@@ -63,17 +63,17 @@ class Monitors:
 
 
 def monitor_line(now_ns: int, database: int, address: str, args: Sequence[bytes]) -> bytes:
-    """A line as Redis prints it: `1339518083.107412 [0 127.0.0.1:60866] "keys" "*"`."""
+    """Formats a MONITOR line as Redis does: `1339518083.107412 [0 127.0.0.1:60866] "keys" "*"`."""
     seconds, micros = divmod(now_ns // 1000, 1_000_000)
     words = b" ".join(b'"%b"' % printed(arg) for arg in args)
     return b"%d.%06d [%d %b] %b" % (seconds, micros, database, address.encode(), words)
 
 
 def printed(text: bytes) -> bytes:
-    """`text` with everything escaped that is not plain (Redis: sdscatrepr)."""
+    """Escapes quotes, backslashes and non-printable bytes, as Redis's sdscatrepr does."""
     if text.isalnum():
         return text
-    return b"".join(map(_SHOWN.__getitem__, text))
+    return b"".join(map(_ESCAPED_BYTES.__getitem__, text))
 
 
 _SECRET_OPTIONS: Final = frozenset(
@@ -82,7 +82,7 @@ _SECRET_OPTIONS: Final = frozenset(
 
 
 def redacted(args: Sequence[bytes]) -> Sequence[bytes]:
-    """The command without passwords: for logs, and for whoever else watches commands."""
+    """Returns the command with its passwords replaced, for MONITOR and the slow log."""
     name = args[0].lower()
     if name == b"auth":
         secret = set(range(1, len(args)))
@@ -91,13 +91,13 @@ def redacted(args: Sequence[bytes]) -> Sequence[bytes]:
     elif name == b"config" and len(args) > 2 and args[1].lower() == b"set":
         secret = {i + 1 for i in range(2, len(args), 2) if args[i].lower() in _SECRET_OPTIONS}
     elif name in (b"hello", b"migrate"):
-        secret = _after_auth(args)
+        secret = _credential_indexes(args)
     else:
         return args
     return [REDACTED if i in secret else arg for i, arg in enumerate(args)]
 
 
-def _after_auth(args: Sequence[bytes]) -> set[int]:
-    """What follows the options AUTH and AUTH2: HELLO's AUTH has a user, MIGRATE's has not."""
+def _credential_indexes(args: Sequence[bytes]) -> set[int]:
+    """Returns the indexes of the credentials after AUTH or AUTH2. Only HELLO's AUTH takes a user name."""
     first, counts = (2, {b"auth": 2}) if args[0].lower() == b"hello" else (6, {b"auth": 1, b"auth2": 2})
     return {at + i for at in range(first, len(args)) for i in range(1, counts.get(args[at].lower(), 0) + 1)}

@@ -1,11 +1,11 @@
-"""Keyspace notifications, and who watches what the shards of this node apply.
+"""Keyspace notifications, and the observers that collect events from this node's shards.
 
-`notify-keyspace-events` of a node says what *its* clients are told of. It tells the others which classes that are, and
-the leader of a shard sends a node the events of an entry when it has applied it, once: only the leader of the term in
-which the entry was proposed does. So an event may be lost where a leader is, and never comes twice. Clients of the
-cluster view hear of the shards that their node leads, as they would from a node of a Redis Cluster; others of all keys.
+A node's `notify-keyspace-events` selects the events for its own clients, and the node announces these classes to its
+peers. A shard's leader sends an entry's events after applying it, and only if the entry was proposed in the current
+term. An event can therefore be lost in a failover, but is never delivered twice. Clients of the cluster view receive
+events for the shards that their node leads, as in Redis Cluster; other clients receive them for all keys.
 
-Nobody watches as long as no node wants events and none caches: then what is applied is not looked at.
+Observers are attached only while some node wants events or has clients that use client-side caching.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _CLASSES: Final = ~(KEYSPACE | KEYEVENT)
 
 
 class ShardObserver(Observer):
-    """Observes one shard's replica on this node, for all nodes."""
+    """Passes the events and changed keys of one local replica to the notifier and the feed, while it is leader."""
 
     def __init__(self, proposer: ShardHandle, notifier: Notifier, feed: Feed) -> None:
         super().__init__()
@@ -50,10 +50,10 @@ class ShardObserver(Observer):
 
 
 class Notifier:
-    """Events of keys, from the shards led here to the clients of all nodes.
+    """Delivers keyspace events from the shards that this node leads to the clients of all nodes.
 
     Args:
-        misses_wanted: called with whether reads of keys that are not there are events for somebody.
+        misses_wanted: called with whether any node wants key-miss events.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class Notifier:
         self._feed = feed
         self._misses_wanted = misses_wanted
         self._mask = 0
-        self._peers: dict[str, int] = {}
+        self._peer_masks: dict[str, int] = {}
         self._observers = [
             (proposer, ShardObserver(proposer, self, feed)) for proposer in proposers if proposer.group is not None
         ]
@@ -78,7 +78,7 @@ class Notifier:
         peer_messages.handlers[EVENTS] = self._on_events
 
     def configure(self, text: str) -> None:
-        """Takes `notify-keyspace-events`."""
+        """Applies a new value of `notify-keyspace-events`."""
         mask = events_mask(text)
         mask = mask if mask & (KEYSPACE | KEYEVENT) and mask & _CLASSES else 0
         if mask != self._mask:
@@ -87,29 +87,29 @@ class Notifier:
 
     def _wants_changed(self) -> None:
         for peer in self._peer_messages.peers:
-            self._tell(peer)
-        self._observe()
+            self._send_wants(peer)
+        self._update_observers()
 
-    def _tell(self, peer: str) -> None:
+    def _send_wants(self, peer: str) -> None:
         self._peer_messages.send(peer, (WANTS, 0, self._mask & _CLASSES, self._feed.caches))
 
     def _on_wants(self, peer: str, message: list[Any]) -> None:
-        self._peers[peer] = message[2]
+        self._peer_masks[peer] = message[2]
         self._feed.watched_by(peer, message[3])
-        self._observe()
+        self._update_observers()
 
     def link_up(self, peer: str) -> None:
         if self._mask or self._feed.caches:
-            self._tell(peer)
+            self._send_wants(peer)
 
     def link_down(self, peer: str) -> None:
-        self._peers.pop(peer, None)
-        self._observe()
+        self._peer_masks.pop(peer, None)
+        self._update_observers()
 
-    def _observe(self) -> None:
-        """Observes the shards if somebody wants to know."""
+    def _update_observers(self) -> None:
+        """Attaches the observers if any node wants events or changed keys, and detaches them otherwise."""
         wanted = self._mask & _CLASSES
-        for mask in self._peers.values():
+        for mask in self._peer_masks.values():
             wanted |= mask
         for proposer, observer in self._observers:
             observer.wanted = wanted
@@ -119,9 +119,9 @@ class Notifier:
     # -- events
 
     def emit(self, shard: int, events: list[Event]) -> None:
-        """What has happened to keys of a shard that is led here."""
+        """Delivers the events of a shard that this node leads to local clients and to the peers that want them."""
         self._deliver(events, standalone_only=False)
-        for peer, mask in self._peers.items():
+        for peer, mask in self._peer_masks.items():
             wanted = [event for event in events if event[0] & mask]
             if wanted:
                 self._peer_messages.send(peer, (EVENTS, shard, wanted))

@@ -1,11 +1,11 @@
-"""Messages that answer no command: what subscribers, monitors and clients that cache are told.
+"""Buffers push messages for subscribers, monitors and clients that use client-side caching.
 
-They gather while commands run and leave with the replies to these, one write for each client, behind the replies that
-the client was sent or still waits for. So a client never hears of something before the reply that came first, and never
-of a change before the old value.
+Messages accumulate while commands execute and are sent with the replies, in one write per client. They are queued after
+the replies that the client was sent or is still waiting for, so a message never overtakes an earlier reply, and an
+invalidation never precedes the old value.
 
-A client that does not take them is disconnected: at once above the hard limit of `client-output-buffer-limit pubsub`,
-and when it has been above the soft limit for too long. Nothing else bounds what waits, and nobody else waits for it.
+A slow client is disconnected: immediately above the hard limit of `client-output-buffer-limit pubsub`, or after staying
+above the soft limit for too long. There is no other bound on the buffer, and no backpressure on publishers.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ log = structlog.get_logger()
 
 
 class Outbox:
-    """One node's. `wake` asks for an end of turn. `closed` counts the clients that were too slow."""
+    """The pending push messages of one node's clients.
+
+    `wake` schedules a loop iteration to send them. `closed` counts the clients disconnected for being too slow.
+    """
 
     def __init__(self, wake: Callable[[], None]) -> None:
         self.limit = Limit()
@@ -32,7 +35,7 @@ class Outbox:
         self._above_since: dict[Connection, float] = {}
 
     def push(self, connection: Connection, data: bytes) -> None:
-        """`data`, encoded for this client, goes out in this turn."""
+        """Queues `data`, already encoded for this client, to be sent in the current loop iteration."""
         messages = self._messages.get(connection)
         if messages is None:
             if not self._messages:
@@ -41,30 +44,30 @@ class Outbox:
         messages.append(data)
 
     def take(self, connection: Connection) -> bytes:
-        """What waits for the client, for a reply that must come behind it."""
+        """Removes and returns the client's pending messages, so that the caller can put them before a reply."""
         return b"".join(self._messages.pop(connection, ()))
 
     def waiting_bytes(self, connection: Connection) -> int:
         return sum(map(len, self._messages.get(connection, ()))) if self._messages else 0
 
     def hand_out(self) -> Collection[Connection]:
-        """Gives each client its messages, and returns to whom there were any."""
+        """Moves the pending messages to their connections, and returns those connections."""
         messages, self._messages = self._messages, {}
         for connection, parts in messages.items():
             connection.push(b"".join(parts))
-            self._check(connection)
+            self._enforce_limit(connection)
         return messages.keys()
 
     def tick(self) -> None:
-        """To be called about once a second: who has been too slow for too long?"""
+        """Disconnects clients that have been above the soft limit for too long. Call about once per second."""
         for connection in list(self._above_since):
-            self._check(connection)
+            self._enforce_limit(connection)
 
     def forget(self, connection: Connection) -> None:
         self._messages.pop(connection, None)
         self._above_since.pop(connection, None)
 
-    def _check(self, connection: Connection) -> None:
+    def _enforce_limit(self, connection: Connection) -> None:
         limit, waiting = self.limit, connection.output_bytes
         if limit.hard_bytes and waiting > limit.hard_bytes:
             self._close(connection, "hard", waiting)

@@ -1,19 +1,19 @@
-"""What nodes tell each other for their clients' sake: published messages, events of keys, changed keys, pauses.
+"""Peer messages for pub/sub, keyspace events, cache invalidation and CLIENT PAUSE.
 
-| kind       | fields after (kind, shard)                                              | answer   |
-| ---------- | ----------------------------------------------------------------------- | -------- |
-| `PUBLISH`  | request, whether it is a shard channel, channel, message                | `TOLD`   |
-| `ASK`      | request, what (a number of `respkv.server.events.channels`, or `COUNT`), names | `TOLD`   |
-| `PAUSE`    | request, milliseconds (0: no longer), whether all commands or writes    | `TOLD`   |
-| `TOLD`     | request, numbers, names                                                 |          |
-| `WANTS`    | classes of events that the sender's clients want, whether it caches     |          |
-| `EVENTS`   | (class, event, key)...                                                  |          |
-| `CHANGED`  | term, generation, whether all keys are meant, (key, mark)...            |          |
+| kind       | fields after (kind, shard)                                               | response   |
+| ---------- | ------------------------------------------------------------------------ | ---------- |
+| `PUBLISH`  | request, whether it is a shard channel, channel, message                 | `RESPONSE` |
+| `ASK`      | request, subscription kind (plus `COUNTS` for subscriber counts), names  | `RESPONSE` |
+| `PAUSE`    | request, milliseconds (0 ends the pause), whether it covers all commands | `RESPONSE` |
+| `RESPONSE` | request, numbers, names                                                  | none       |
+| `WANTS`    | event classes that the sender wants, whether it wants changed keys       | none       |
+| `EVENTS`   | (class, event, key)...                                                   | none       |
+| `CHANGED`  | term, generation, whether the shard was flushed, (key, writer's mark)... | none       |
 
-`shard` is 0 where it means nothing. Delivery is at most once and, from one node, in order: what is sent while a link is
-down is lost, as is what is for a node for which more than `PEER_BYTES_MAX` wait already (`dropped` counts these;
-`WANTS` is never dropped). Who asks several nodes gets an answer when each has answered, lost its link, or had
-`ANSWER_S` (or as long as the asker grants).
+`shard` is 0 where it does not apply. Delivery is at most once, and in order per sender. A message is lost if the link
+is down, and is dropped if more than `PEER_BYTES_MAX` are already queued for the peer (`dropped` counts these; `WANTS`
+is exempt). A request to several nodes completes when each has responded or lost its link, or after a timeout, by
+default `ANSWER_S`.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ log = structlog.get_logger()
 
 PUBLISH = 50
 ASK = 51
-TOLD = 52
+RESPONSE = 52
 WANTS = 53
 EVENTS = 54
 CHANGED = 55
@@ -44,7 +44,7 @@ PAUSE = 56
 
 PEER_BYTES_MAX = 64 << 20
 ANSWER_S = 0.5
-_TELL_EVERY_S = 1.0
+_LOG_INTERVAL_S = 1.0
 
 
 class Publish(Shape):
@@ -60,7 +60,7 @@ class Ask(Shape):
     names: list[bytes]
 
 
-class Told(Shape):
+class ResponseMessage(Shape):
     request: Count
     numbers: list[Count]
     names: list[bytes]
@@ -89,95 +89,95 @@ class Pause(Shape):
 
 
 SHAPES: Final[dict[int, type[Shape]]] = {
-    PUBLISH: Publish, ASK: Ask, TOLD: Told, WANTS: Wants, EVENTS: Events, CHANGED: Changed, PAUSE: Pause,
+    PUBLISH: Publish, ASK: Ask, RESPONSE: ResponseMessage, WANTS: Wants, EVENTS: Events, CHANGED: Changed, PAUSE: Pause,
 }  # fmt: skip
 
-Told_ = tuple[list[int], list[bytes]]
-Handler = Callable[[str, list[Any]], Told_ | None]
-"""Takes a message of a node; what it returns is the answer to it."""
+Response = tuple[list[int], list[bytes]]
+Handler = Callable[[str, list[Any]], Response | None]
+"""Handles a message from a peer, and returns the response if the message has one."""
 
 
-class _Question:
-    """One question to several nodes."""
+class _PendingRequest:
+    """A request to several nodes that is waiting for their responses."""
 
-    def __init__(self, waiting: set[str], ends_at: float, done: Callable[[list[Told_]], None]) -> None:
+    def __init__(self, waiting: set[str], deadline: float, done: Callable[[list[Response]], None]) -> None:
         self.waiting = waiting
-        self.ends_at = ends_at
+        self.deadline = deadline
         self.done = done
-        self.answers: list[Told_] = []
+        self.responses: list[Response] = []
 
 
 class PeerMessages:
-    """One node's links as its server uses them. `handlers` has, by kind, who takes what other nodes say."""
+    """Sends and receives these messages over one node's peer links. `handlers` maps each kind to its handler."""
 
     def __init__(self, peers: Peers) -> None:
         self.handlers: dict[int, Handler] = {}
         self.dropped = 0
         self._peers = peers
-        self._requests = itertools.count(1)
-        self._questions: dict[int, _Question] = {}
-        self._told_at = float("-inf")
+        self._request_ids = itertools.count(1)
+        self._pending: dict[int, _PendingRequest] = {}
+        self._logged_at = float("-inf")
 
     @property
     def peers(self) -> Sequence[str]:
-        """The nodes that there is a link to."""
+        """The names of the connected peers."""
         return list(self._peers.links)
 
     def send(self, peer: str, message: tuple[Any, ...]) -> bool:
-        """Whether `message` is on its way."""
+        """Sends `message` to `peer`. Returns False if it was dropped or the link is down."""
         if message[0] != WANTS and self._peers.waiting_bytes(peer) > PEER_BYTES_MAX:
             self.dropped += 1
-            if Clock.now() - self._told_at > _TELL_EVERY_S:
-                self._told_at = Clock.now()
+            if Clock.now() - self._logged_at > _LOG_INTERVAL_S:
+                self._logged_at = Clock.now()
                 log.warning("messages_dropped", peer=peer, dropped=self.dropped)
             return False
         return self._peers.send(peer, message)
 
     def ask(
-        self, kind: int, fields: tuple[Any, ...], done: Callable[[list[Told_]], None], within_s: float = ANSWER_S
+        self, kind: int, fields: tuple[Any, ...], done: Callable[[list[Response]], None], within_s: float = ANSWER_S
     ) -> None:
-        """Asks all nodes that there is a link to; `done` gets their answers, later."""
-        request = next(self._requests)
+        """Sends a request to all connected peers, and later calls `done` with the responses that arrived in time."""
+        request = next(self._request_ids)
         asked = {peer for peer in self.peers if self.send(peer, (kind, 0, request, *fields))}
         if asked:
-            self._questions[request] = _Question(asked, Clock.now() + within_s, done)
+            self._pending[request] = _PendingRequest(asked, Clock.now() + within_s, done)
         else:
             asyncio.get_running_loop().call_soon(done, [])
 
     def receive(self, peer: str, message: list[Any]) -> None:
-        """A message of node `peer`. Raises BadMessage: the link is to be broken."""
+        """Handles a message from `peer`. Raises BadMessage, on which the caller must close the link."""
         require(message, SHAPES)
         kind = message[0]
-        if kind == TOLD:
-            self._on_told(peer, message[2], (message[3], message[4]))
+        if kind == RESPONSE:
+            self._on_response(peer, message[2], (message[3], message[4]))
             return
-        answer = self.handlers[kind](peer, message)
-        if answer is not None:
-            self.send(peer, (TOLD, 0, message[2], *answer))
+        response = self.handlers[kind](peer, message)
+        if response is not None:
+            self.send(peer, (RESPONSE, 0, message[2], *response))
 
-    def _on_told(self, peer: str, request: int, answer: Told_) -> None:
-        question = self._questions.get(request)
-        if question is not None and peer in question.waiting:
-            question.answers.append(answer)
-            self._heard(request, question, peer)
+    def _on_response(self, peer: str, request: int, response: Response) -> None:
+        pending = self._pending.get(request)
+        if pending is not None and peer in pending.waiting:
+            pending.responses.append(response)
+            self._stop_waiting_for(request, pending, peer)
 
-    def _heard(self, request: int, question: _Question, peer: str) -> None:
-        question.waiting.discard(peer)
-        if not question.waiting:
-            self._end(request)
+    def _stop_waiting_for(self, request: int, pending: _PendingRequest, peer: str) -> None:
+        pending.waiting.discard(peer)
+        if not pending.waiting:
+            self._complete(request)
 
-    def _end(self, request: int) -> None:
-        question = self._questions.pop(request)
-        question.done(question.answers)
+    def _complete(self, request: int) -> None:
+        pending = self._pending.pop(request)
+        pending.done(pending.responses)
 
     def link_down(self, peer: str) -> None:
-        """The link to node `peer` is gone, and with it its answers."""
-        for request, question in list(self._questions.items()):
-            if peer in question.waiting:
-                self._heard(request, question, peer)
+        """Stops waiting for responses from `peer`, whose link has closed."""
+        for request, pending in list(self._pending.items()):
+            if peer in pending.waiting:
+                self._stop_waiting_for(request, pending, peer)
 
     def tick(self) -> None:
-        """Ends the questions that have waited long enough; to be called a few times per second."""
+        """Completes the requests that have timed out. Call a few times per second."""
         now = Clock.now()
-        for request in [request for request, question in self._questions.items() if question.ends_at <= now]:
-            self._end(request)
+        for request in [request for request, pending in self._pending.items() if pending.deadline <= now]:
+            self._complete(request)

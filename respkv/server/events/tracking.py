@@ -1,17 +1,16 @@
-"""Client-side caching: which client has read which keys, and telling it when they change (CLIENT TRACKING).
+"""Client-side caching (CLIENT TRACKING): records which clients have read which keys, and sends invalidations.
 
-A key is remembered for a client when its read is sent on its way, so before any value of it can reach the client. Where
-changes come from is the business of `respkv.server.events.changes`: it tells `changed` each change of every shard, and
-calls `doubt` when some may have been missed. In doubt everything is invalidated; a change that is told twice, or one
-that a client knew already, does no harm.
+A key is tracked when its read is submitted, before any value can reach the client. `respkv.server.events.changes`
+reports every shard's changes to `changed`, and calls `doubt` when some may have been missed, which invalidates
+everything. Duplicate or unnecessary invalidations are harmless.
 
-In the default mode a client is told once for each key that it has read, and no more until it reads it again; a client
-that is in doubt, after FLUSHALL for example, gets a null instead of keys. In broadcasting mode (BCAST) it is told of
-each changed key with one of its prefixes, those of a turn in one message. At most `keys_max` keys are remembered:
-beyond that the ones remembered longest are invalidated.
+In the default mode a client gets one invalidation per key, and no more until it reads the key again. A full
+invalidation, for example after FLUSHALL, carries a null instead of keys. In broadcast mode (BCAST) a client gets every
+changed key that has one of its prefixes, batched per loop iteration. At most `keys_max` keys are tracked; beyond that
+the oldest are invalidated.
 
-NOLOOP: a client's own writes bear its mark (`respkv.shard.protocol.runs.BY_OP`), by which the leader that runs them
-tells them from others'. The key stays remembered.
+For NOLOOP, a client's writes carry a mark that identifies it (`BY_OP`), which the leader reports with the changed key.
+The writer gets no invalidation, and the key stays tracked.
 """
 
 from __future__ import annotations
@@ -29,10 +28,10 @@ from respkv.server.events.outbox import Outbox
 from respkv.server.session.subscriptions import TrackingState
 
 _CHANNEL: Final = b"__redis__:invalidate"
-_EVICTIONS: Final = 100  # of remembered keys at a time
+_EVICTION_BATCH: Final = 100  # tracked keys evicted per call, at most
 
 Keys = list[bytes] | None
-"""Keys that are to be forgotten; None: all."""
+"""The keys to invalidate, or None for all keys."""
 
 
 class Tracker(TrackingState):
@@ -51,13 +50,13 @@ class Tracker(TrackingState):
 
 
 class Tracking:
-    """The clients of one node that cache.
+    """The tracking table and the tracking clients of one node.
 
     Args:
-        clients: all clients of the node by their ids.
+        clients: all clients of the node, by id.
         shard_of_slot: the shard of each slot.
-        shards: how many there are.
-        life: tells marks of this process from those of others.
+        shards: the number of shards.
+        life: identifies this incarnation of the node, so that its marks differ from those of other processes.
     """
 
     def __init__(
@@ -70,29 +69,29 @@ class Tracking:
         self._outbox = outbox
         self._shard_of_slot = shard_of_slot
         self._tables: list[OrderedDict[bytes, set[int]]] = [OrderedDict() for _ in range(shards)]
-        self._life = life.encode()
+        self._incarnation = life.encode()
         self._prefixes: dict[bytes, dict[int, None]] = {}
-        self._lengths: list[int] = []
-        self._emptied: set[int] = set()  # clients that were told in this turn to forget all
-        self._broadcasts: dict[bytes, dict[bytes, bytes]] = {}  # prefix to changed keys and the marks of who did it
+        self._prefix_lengths: list[int] = []
+        self._fully_invalidated: set[int] = set()  # clients sent a full invalidation in this loop iteration
+        self._broadcasts: dict[bytes, dict[bytes, bytes]] = {}  # prefix -> changed key -> writer's mark
 
     # -- clients
 
     def mark_of(self, client: int) -> bytes:
-        return b"%b:%d" % (self._life, client)
+        return b"%b:%d" % (self._incarnation, client)
 
     def turn_on(self, tracker: Tracker, prefixes: Iterable[bytes]) -> None:
-        """`tracker` takes effect, perhaps in the place of the client's former one."""
+        """Enables tracking for a client, replacing its previous tracker if it has one."""
         client = tracker.connection.session.id
         self.trackers[client] = tracker
         tracker.connection.session.tracker = tracker
         for prefix in prefixes:
             tracker.prefixes[prefix] = None
             self._prefixes.setdefault(prefix, {})[client] = None
-        self._lengths = sorted(set(map(len, self._prefixes)))
+        self._prefix_lengths = sorted(set(map(len, self._prefixes)))
 
     def turn_off(self, connection: Connection) -> None:
-        """What is remembered for the client is forgotten when its turn comes."""
+        """Disables tracking for a client. Its table entries are removed lazily, when their keys are invalidated."""
         session = connection.session
         tracker = self.trackers.pop(session.id, None)
         session.tracker = None
@@ -103,10 +102,10 @@ class Tracking:
             if not self._prefixes[prefix]:
                 del self._prefixes[prefix]
                 self._broadcasts.pop(prefix, None)
-        self._lengths = sorted(set(map(len, self._prefixes)))
+        self._prefix_lengths = sorted(set(map(len, self._prefixes)))
 
     def distrust(self, connection: Connection) -> None:
-        """The client forgets all it has: what its transaction has read before it began to cache was not remembered."""
+        """Invalidates the client's whole cache: a transaction's reads before tracking was enabled were not tracked."""
         self._invalidate(connection.session.id, None)
 
     def keys_count(self) -> int:
@@ -115,10 +114,10 @@ class Tracking:
     def prefixes_count(self) -> int:
         return len(self._prefixes)
 
-    # -- what clients read
+    # -- reads
 
     def remember(self, tracker: Tracker, keys: Iterable[bytes]) -> None:
-        """The client is about to read `keys`."""
+        """Tracks `keys`, which the client is about to read."""
         if tracker.skips or tracker.bcast:
             return
         client = tracker.connection.session.id
@@ -136,10 +135,10 @@ class Tracking:
         self.evict()
 
     def evict(self) -> None:
-        """Invalidates some of the keys that are too many."""
+        """Invalidates a bounded number of the oldest keys if more than `keys_max` are tracked."""
         if not self.keys_max or self.keys_count() <= self.keys_max:
             return
-        for _ in range(_EVICTIONS):
+        for _ in range(_EVICTION_BATCH):
             table = max(self._tables, key=len)
             key, holders = table.popitem(last=False)
             self.items -= len(holders)
@@ -148,25 +147,30 @@ class Tracking:
             if self.keys_count() <= self.keys_max:
                 break
 
-    # -- what changes
+    # -- changes
 
     def changed(self, shard: int, keys: Iterable[tuple[bytes, bytes]], *, whole: bool = False) -> None:
-        """`keys` were written, as `shard` calls them, each with the mark of the client that did it or none; before
-        that, if `whole`, all keys of the shard went."""
+        """Invalidates keys that were written in `shard`.
+
+        `keys` holds pairs of a stored key and the writer's mark, which may be empty. `whole` means that the shard was
+        flushed before these writes.
+        """
         if whole:
             self._flush(shard, everybody=True)
         table = self._tables[shard]
         for stored, mark in keys:
-            database, key = client_key(stored)  # as in Redis, who has read it in one database hears of all
+            database, key = client_key(stored)  # as in Redis, tracking ignores the database number
             if database < 0:
                 continue
             holders = table.pop(key, None)
             if holders is not None:
-                self._tell_holders(table, key, holders, mark)
-            if self._lengths:
+                self._invalidate_holders(table, key, holders, mark)
+            if self._prefix_lengths:
                 self._broadcast(key, mark)
 
-    def _tell_holders(self, table: OrderedDict[bytes, set[int]], key: bytes, holders: set[int], mark: bytes) -> None:
+    def _invalidate_holders(
+        self, table: OrderedDict[bytes, set[int]], key: bytes, holders: set[int], mark: bytes
+    ) -> None:
         self.items -= len(holders)
         for client in sorted(holders):
             tracker = self.trackers.get(client)
@@ -179,7 +183,7 @@ class Tracking:
                 self._invalidate(client, [key])
 
     def _broadcast(self, key: bytes, mark: bytes) -> None:
-        for length in self._lengths:
+        for length in self._prefix_lengths:
             if length > len(key):
                 break
             prefix = key[:length]
@@ -189,7 +193,7 @@ class Tracking:
                     changes[key] = b""
 
     def doubt(self, shard: int) -> None:
-        """Changes of `shard` may have been missed: whoever may hold keys of it forgets all it has."""
+        """Handles possibly missed changes: invalidates the whole cache of each client that may hold keys of `shard`."""
         self._flush(shard, everybody=False)
 
     def _flush(self, shard: int, *, everybody: bool) -> None:
@@ -199,20 +203,20 @@ class Tracking:
         for client, tracker in list(self.trackers.items()):
             if not (tracker.bcast or shard in tracker.holds or (everybody and tracker.fresh)):
                 continue
-            if client not in self._emptied:
-                self._emptied.add(client)
+            if client not in self._fully_invalidated:
+                self._fully_invalidated.add(client)
                 self._invalidate(client, None)
             tracker.fresh = False
-            if tracker.redirect:  # a value may still be on its way beside this
+            if tracker.redirect:  # a value may still be in flight on the client's other connection
                 tracker.holds.discard(shard)
             else:
                 tracker.holds.clear()
 
-    # -- telling
+    # -- sending invalidations
 
     def end_turn(self) -> None:
-        """Sends what was gathered for clients in broadcasting mode."""
-        self._emptied.clear()
+        """Sends the invalidations batched for clients in broadcast mode during this loop iteration."""
+        self._fully_invalidated.clear()
         if not self._broadcasts:
             return
         broadcasts, self._broadcasts = self._broadcasts, {}
@@ -227,7 +231,7 @@ class Tracking:
                     self._invalidate(client, keys)
 
     def _invalidate(self, client: int, keys: Keys) -> None:
-        """Tells the client, or the one it has named for that, if there is a way to tell."""
+        """Sends an invalidation to the client or its REDIRECT target, if that connection can receive push messages."""
         tracker = self.trackers.get(client)
         if tracker is None:
             return

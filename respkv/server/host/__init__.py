@@ -1,1 +1,1 @@
-"""The process, its machine, and the other nodes."""
+"""Information about the process, its machine and its peers: memory, endpoints and replication progress."""

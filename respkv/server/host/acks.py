@@ -1,14 +1,14 @@
-"""Which replicas hold a shard's log: what WAIT is answered from.
+"""Counts the followers that have acknowledged a shard's log, for WAIT and WAITAOF.
 
-Only the leader knows how far its followers are, so a node asks the leaders of the shards that others lead:
+Only a leader knows its followers' progress, so a node queries the leaders of the shards that it does not lead:
 
-| kind           | fields after (kind, shard)                                                        |
-| -------------- | --------------------------------------------------------------------------------- |
-| `ACKS_ASK`  | request, index (0: the newest entry that the leader has)                            |
-| `ACKS_TELL` | request, index, followers that have it on their disks (as `appendfsync` says)       |
-| `ACKS_HINT` | request, (leader, term) or None: the sender does not lead                           |
+| kind        | fields after (kind, shard)                                                            |
+| ----------- | ------------------------------------------------------------------------------------- |
+| `ACKS_ASK`  | request, index (0 for the leader's last entry)                                        |
+| `ACKS_TELL` | request, index, number of followers that have it as durably as `appendfsync` requires |
+| `ACKS_HINT` | request, (leader, term) or None; sent by a node that is not the leader                |
 
-A question that is not answered in `ASK_S` counts as "none", and is asked again.
+A query that gets no response within `ASK_S` counts as zero followers, and is retried.
 """
 
 from __future__ import annotations
@@ -43,16 +43,16 @@ class Tell(Shape):
     followers: Count
 
 
-class Elsewhere(Shape):
+class NotLeader(Shape):
     request: Count
     leader: Hint
 
 
-SHAPES: Final[dict[int, type[Shape]]] = {ACKS_ASK: Ask, ACKS_TELL: Tell, ACKS_HINT: Elsewhere}
+SHAPES: Final[dict[int, type[Shape]]] = {ACKS_ASK: Ask, ACKS_TELL: Tell, ACKS_HINT: NotLeader}
 
 
 class Acks:
-    """One node's questions and answers. `waiting` counts the clients that wait."""
+    """Sends and serves one node's queries about follower progress. `waiting` counts the waiting clients."""
 
     def __init__(self, node: str, proposers: Sequence[ShardHandle], send: Callable[[str, Any], bool]) -> None:
         self.waiting = 0
@@ -60,44 +60,44 @@ class Acks:
         self._proposers = proposers
         self._send = send
         self._requests = itertools.count(1)
-        self._asked: dict[int, asyncio.Future[Answer | None]] = {}
+        self._pending: dict[int, asyncio.Future[Answer | None]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._stopping = False
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:
-        """Runs what waits for answers, and counts it."""
+        """Runs a client's wait as a task, and counts it in `waiting`."""
         self.waiting += 1
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         self.waiting -= 1
 
     def stop(self) -> None:
-        """The node stops: who waits is answered at the next look."""
+        """Makes every wait return at its next poll, because the node is stopping."""
         self._stopping = True
 
     async def followers(self, shards: Sequence[int], wanted: int, given_up: Callable[[], bool]) -> int:
-        """How many followers of each of `shards` hold all that is in its leader's log now.
+        """Returns the minimum, over `shards`, of the number of followers that have the leader's current log.
 
-        Returns as soon as `wanted` do everywhere, or with what there is when `given_up()`.
+        Returns as soon as that number reaches `wanted`, or earlier if `given_up()` is true or the node is stopping.
         """
         index = dict.fromkeys(shards, 0)
-        held = dict.fromkeys(shards, 0)
+        acked = dict.fromkeys(shards, 0)
         while True:
-            open_shards = [shard for shard in shards if not index[shard] or held[shard] < wanted]
-            answers = await asyncio.gather(*(self._ask(shard, index[shard]) for shard in open_shards))
-            for shard, (known, count) in zip(open_shards, answers, strict=True):
-                index[shard], held[shard] = known, count
-            least = min(held.values(), default=0)
+            lagging = [shard for shard in shards if not index[shard] or acked[shard] < wanted]
+            answers = await asyncio.gather(*(self._query(shard, index[shard]) for shard in lagging))
+            for shard, (known, count) in zip(lagging, answers, strict=True):
+                index[shard], acked[shard] = known, count
+            least = min(acked.values(), default=0)
             if least >= wanted or self._stopping or given_up():
                 return least
             await asyncio.sleep(POLL_S)
 
-    async def _ask(self, shard: int, index: int) -> Answer:
-        """(index, followers that have it); (`index`, 0) if no leader can be asked."""
+    async def _query(self, shard: int, index: int) -> Answer:
+        """Returns (index, number of followers that have it), with 0 followers if the leader cannot be queried."""
         proposer = self._proposers[shard]
         leader = proposer.leader()
         if leader is None:
@@ -108,17 +108,17 @@ class Acks:
         if not self._send(leader[0], (ACKS_ASK, shard, request, index)):
             proposer.leadership.no_leader_at(leader[0])
             return index, 0
-        answer = self._asked[request] = asyncio.get_running_loop().create_future()
+        answer = self._pending[request] = asyncio.get_running_loop().create_future()
         try:
             return await asyncio.wait_for(answer, ASK_S) or (index, 0)
         except TimeoutError:
             proposer.leadership.no_leader_at(leader[0])
             return index, 0
         finally:
-            del self._asked[request]
+            del self._pending[request]
 
     def _count(self, shard: int, index: int) -> Answer | None:
-        """What the leader knows; None if this node does not lead the shard."""
+        """Returns (index, number of followers that have it), or None if this node does not lead the shard."""
         group = self._proposers[shard].group
         if group is None or not group.readable:
             return None
@@ -127,7 +127,7 @@ class Acks:
         return index, sum(last - lag >= index for lag in group.lag().values())
 
     def receive(self, peer: str, message: Any) -> None:
-        """A question or an answer of node `peer`. Raises BadMessage: the link is to be broken."""
+        """Handles a query or a response from `peer`. Raises BadMessage, on which the caller must close the link."""
         require(message, SHAPES)
         kind, shard, request, *rest = message
         proposer = self._proposers[shard]
@@ -136,7 +136,7 @@ class Acks:
             hint = (ACKS_HINT, shard, request, proposer.leader())
             self._send(peer, hint if answer is None else (ACKS_TELL, shard, request, *answer))
             return
-        asked = self._asked.get(request)
+        asked = self._pending.get(request)
         if asked is None or asked.done():
             return
         if kind == ACKS_HINT:

@@ -11,13 +11,14 @@ from typing import Final, NamedTuple
 from respkv.system import platform
 from respkv.system.cgroup import PROCESS, groups
 
-_LIMITS: Final = ("memory.max", "memory.limit_in_bytes")  # of a control group of version 2, and 1
+_LIMITS: Final = ("memory.max", "memory.limit_in_bytes")  # cgroup v2 and v1
 
 
 class ProcessMemory(NamedTuple):
-    """Bytes. `mapped` are the pages of files among the resident ones, which the system may take back.
+    """The memory of the process, in bytes.
 
-    `peak` is the most that was ever resident.
+    `mapped` is the file-backed part of `resident`, which the kernel can reclaim. `peak` is the highest `resident` so
+    far.
     """
 
     resident: int
@@ -36,9 +37,9 @@ def process_memory() -> ProcessMemory:
 
 @cache
 def usable_bytes(process: Path = PROCESS) -> int:
-    """What the machine has, or the least that a control group around this process allows."""
+    """Returns the machine's physical memory, or the lowest limit of the process's cgroups if that is less."""
     found = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     for file in [group / name for group in groups("memory", process) for name in _LIMITS]:
-        with contextlib.suppress(OSError, ValueError):  # not there, or "max"
+        with contextlib.suppress(OSError, ValueError):  # the file is missing or contains "max"
             found = min(found, int(file.read_text()))
     return found

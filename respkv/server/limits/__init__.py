@@ -1,1 +1,1 @@
-"""Who may do what, and how much."""
+"""Resource limits and admission control: memory, disk space, file descriptors, client buffers and pauses."""

@@ -1,9 +1,9 @@
-"""Shares of the loop: what one client has sent must not keep the others waiting.
+"""Time slices on the event loop, so that one client's pipeline cannot starve the others.
 
-A command runs to its end. But what a client has sent in one go runs for no longer than `SHARE_S` at a time, and when
-that of all clients has taken `TURN_S` in one turn of the loop, nobody else begins. What is left waits for the next
-turn, first come, first served, and its client is not read meanwhile. So others come between the commands of a long
-pipeline, but not of a short one, however many clients there are.
+A command always runs to completion, but one client's pipeline runs for at most `SHARE_S` at a time. Once all clients
+together have used `TURN_S` of a loop iteration, no further client starts. The remaining commands wait for the next
+iteration in FIFO order, and their connections are not read meanwhile. Other clients can therefore interleave with a
+long pipeline but never with a short one, however many clients there are.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ TURN_S: Final = 0.02
 
 
 class Shares:
-    """Those of one node's clients. `wake` asks for a turn.
+    """Allocates time slices to one node's clients. `wake` schedules a loop iteration.
 
     Attributes:
-        spent_s: what clients have had of the present turn.
+        spent_s: the time that clients have used in the current loop iteration.
     """
 
     def __init__(self, wake: Callable[[], None]) -> None:
@@ -33,17 +33,19 @@ class Shares:
         self._waiting: deque[Connection] = deque()
 
     def until(self, now: float) -> float:
-        """When a client that begins `now` (`Clock.now`) has to stop: at once if the turn is over, else it has a
-        whole share."""
+        """Returns the deadline of a client that starts at `now` (`Clock.now`).
+
+        The client gets a full time slice, or none if the iteration's budget is spent.
+        """
         return now + SHARE_S if self.spent_s < TURN_S else now
 
     def put_off(self, connection: Connection) -> None:
-        """Its commands go on in a later turn."""
+        """Defers the connection's remaining commands to a later loop iteration."""
         self._waiting.append(connection)
         self._wake()
 
     def begin_turn(self, fault: Callable[[Connection, Exception], None]) -> None:
-        """Runs what was put off. `fault` is told of what escapes a client's commands."""
+        """Resumes deferred connections. `fault` is called with any exception that escapes a client's commands."""
         self.spent_s = 0.0
         for _ in range(len(self._waiting)):
             if self.spent_s >= TURN_S:
@@ -51,7 +53,7 @@ class Shares:
             connection = self._waiting.popleft()
             try:
                 connection.resume(YIELDED)
-            except Exception as error:  # noqa: BLE001 - a fault of ours costs this client its connection, no more
+            except Exception as error:  # noqa: BLE001 - a bug must close only this client's connection
                 fault(connection, error)
 
     def end_turn(self) -> None:

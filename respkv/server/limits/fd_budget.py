@@ -1,8 +1,8 @@
-"""Open files: how many the system allows this process, how many of them the node needs, and what is left for clients.
+"""The file descriptor budget: how many the process may open, how many the node needs, and how many remain for clients.
 
-A node that cannot open its next file must end; a client that finds no place can come again. So files and other nodes
-come first: clients get what they leave (`respkv.server.limits.maxclients`), and a few descriptors are held back all the
-time (`SparingDisk`), for what no count can foresee.
+A node that cannot open its next file must stop, whereas a rejected client can reconnect. Files and peer links therefore
+have priority, and clients get the remainder (`respkv.server.limits.maxclients`). `SparingDisk` keeps a few descriptors
+in reserve for demand that the budget does not predict.
 """
 
 from __future__ import annotations
@@ -20,54 +20,60 @@ from respkv.fileio.disk import Disk
 from respkv.net.listener import ACCEPTS_PER_ITERATION
 from respkv.system import platform
 
-DESCRIPTORS_MAX: Final = 1 << 20  # what Linux allows unless told otherwise
+DESCRIPTORS_MAX: Final = 1 << 20  # the default ceiling on Linux
 SPARES: Final = 32
 CLIENTS_MIN: Final = 10
-_PROCESS: Final = 64  # the loop, locks, pipes, logs, the metrics' clients, long reads
-_SHARD: Final = 6  # its lock, the next data file, and what is merged, hinted or received meanwhile
-_SEGMENTS: Final = 4  # of the journal, beside those whose content is to be kept
+_PROCESS_FDS: Final = 64  # event loop, locks, pipes, logs, metrics connections, large reads
+_SHARD_FDS: Final = 6  # per shard: its lock, the next data file, and merge, hint and snapshot files in progress
+_EXTRA_SEGMENTS: Final = 4  # journal segments beyond those retained
 _Opened = TypeVar("_Opened")
 _TOO_MANY_CLIENTS: Final = "The operating system is not able to handle the specified number of clients, try with"
 
 
 def allowed() -> int:
-    """How many descriptors the process may have, once its limit is raised as far as it goes."""
+    """Raises the process's descriptor limit as far as possible, and returns it."""
     return platform.raise_descriptor_limit(DESCRIPTORS_MAX)
 
 
 def _needed(config: Config, data_files: int) -> tuple[int, int]:
-    """What the node cannot do without, and what it may come to need besides: for strangers at the peer port, and for
-    snapshots, which have each data file and its hint open."""
+    """Returns the numbers of descriptors that the node always needs, and that it may need in addition.
+
+    The additional ones are for unauthenticated connections to the peer port, and for snapshots, which keep every data
+    file and its hint file open.
+    """
     nodes = len(config.cluster.nodes)
     ports = len({config.port, config.cluster_port, config.tls_port, config.tls_cluster_port} - {0}) + (nodes > 1)
-    renewed = (config.tls_port > 0) + (config.tls_cluster_port > 0) + config.tls_cluster  # there twice for a moment
+    renewed = (config.tls_port > 0) + (config.tls_cluster_port > 0) + config.tls_cluster  # open twice during a reload
     listeners = ACCEPTS_PER_ITERATION * (ports + renewed) * len(config.bind_addresses)
-    journal = config.journal_keep_bytes // config.journal_segment_bytes + _SEGMENTS
-    files = journal + _SHARD * config.cluster.shards + data_files
-    return _PROCESS + SPARES + listeners + nodes + files, (HANDSHAKES_MAX + 2 * data_files if nodes > 1 else 0)
+    journal = config.journal_keep_bytes // config.journal_segment_bytes + _EXTRA_SEGMENTS
+    files = journal + _SHARD_FDS * config.cluster.shards + data_files
+    return _PROCESS_FDS + SPARES + listeners + nodes + files, (HANDSHAKES_MAX + 2 * data_files if nodes > 1 else 0)
 
 
-def _left(config: Config, data_files: int) -> int:
-    """What is left for clients at the most; less than `CLIENTS_MIN`, even below 0, where files need too many."""
+def _available_to_clients(config: Config, data_files: int) -> int:
+    """Returns the most descriptors available to clients. With many files this is below `CLIENTS_MIN`, or negative."""
     return allowed() - _needed(config, data_files)[0]
 
 
 def clients_max(config: Config, data_files: int) -> int:
-    """How many clients there is room for beside `data_files`. A few always are let in, to help where files need all."""
-    left = _left(config, data_files)
+    """Returns the connection limit with `data_files` open. It is at least `CLIENTS_MIN`, so operators can connect."""
+    left = _available_to_clients(config, data_files)
     return max(CLIENTS_MIN, left - min(_needed(config, data_files)[1], left // 2))
 
 
 def has_room(config: Config, data_files: int) -> bool:
-    """Whether there may be more data files than `data_files`."""
-    return _left(config, data_files) >= CLIENTS_MIN
+    """Returns whether the budget allows more data files than `data_files`."""
+    return _available_to_clients(config, data_files) >= CLIENTS_MIN
 
 
 def check(config: Config) -> None:
-    """Raises ConfigError if the node, which does not run yet, cannot work with so few. One that has data may lack some
-    of what it needs to write, as it did when it stopped: then it can be read."""
+    """Checks the descriptor limit before the node starts, and raises ConfigError if it is too low.
+
+    A node with existing data may start slightly short of what writes need, as it may have been when it stopped, so that
+    the data stays readable.
+    """
     data_files = count_data_files(config.dir)
-    missing = CLIENTS_MIN - _left(config, data_files)
+    missing = CLIENTS_MIN - _available_to_clients(config, data_files)
     if missing > (SPARES if data_files else 0):
         now = allowed()
         reason = f"{now} is not enough for the server to start, increase it to at least {now + missing}"
@@ -75,21 +81,21 @@ def check(config: Config) -> None:
 
 
 def count_data_files(directory: Path) -> int:
-    """Those of a node that does not run."""
+    """Counts the data files in the directory of a node that is not running."""
     return sum(1 for _ in directory.glob("shard-*/*.data"))
 
 
 def check_maxclients(config: Config, data_files: int) -> None:
-    """Raises ConfigError if more clients are to be let in than there is room for."""
-    most = clients_max(config, data_files)
-    if config.maxclients > most:
-        raise ConfigError("maxclients", f"{_TOO_MANY_CLIENTS} {most}")
+    """Raises ConfigError if `maxclients` exceeds the descriptor budget."""
+    limit = clients_max(config, data_files)
+    if config.maxclients > limit:
+        raise ConfigError("maxclients", f"{_TOO_MANY_CLIENTS} {limit}")
 
 
 class SparingDisk(Disk):
-    """A disk that can open files although all descriptors are in use, as it holds `SPARES` of them back.
+    """A disk that reserves `SPARES` descriptors, so that it can still open files when the process has run out.
 
-    `on_use` is called, in any thread, when one of them was needed.
+    `on_use` is called, from any thread, when a reserved descriptor is used.
     """
 
     def __init__(self) -> None:
@@ -98,7 +104,7 @@ class SparingDisk(Disk):
         self.refill()
 
     def refill(self) -> int:
-        """Takes as many as there are to have; returns how many are still missing."""
+        """Refills the reserve as far as possible, and returns the number of descriptors still missing."""
         try:
             while len(self._spares) < SPARES:
                 self._spares.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
@@ -124,10 +130,10 @@ class SparingDisk(Disk):
             try:
                 return action()
             except OSError as error:
-                if error.errno != errno.EMFILE or not self._give_up_one():
+                if error.errno != errno.EMFILE or not self._release_spare():
                     raise
 
-    def _give_up_one(self) -> bool:
+    def _release_spare(self) -> bool:
         try:
             os.close(self._spares.pop())
         except IndexError:

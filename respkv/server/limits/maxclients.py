@@ -1,7 +1,7 @@
-"""Places for clients: `maxclients` follows what data files leave of the descriptors that the system allows.
+"""The connection limit: lowers `maxclients` when data files use up the process's file descriptors.
 
-It is never more than was asked for, at the start or by CONFIG SET, and comes back to that when files are merged. Where
-they need all but a few, writes that add data are refused.
+The limit never exceeds the configured value, and returns to it when files are merged. When data files need nearly all
+descriptors, writes that add data are refused.
 """
 
 from __future__ import annotations
@@ -25,27 +25,27 @@ _FULL: Final = Refusal(errors.misconf("more data files need a higher 'ulimit -n'
 
 
 class Places:
-    """Those of one node, which holds `replicas`."""
+    """Adjusts one node's `maxclients` to the number of data files in its `replicas`."""
 
     def __init__(self, live: Live, replicas: Iterable[Replica]) -> None:
         self._live = live
         self._replicas = list(replicas)
-        self._wanted = self._given = live.config.maxclients
+        self._configured = self._effective = live.config.maxclients
         self._full = False
         live.guard(self._check)
-        live.watch(self._note)
+        live.watch(self._on_config_change)
         self.look()
-        if self._given < self._wanted:
-            counts = {"wanted": self._wanted, "maxclients": self._given, "open_files_max": fd_budget.allowed()}
+        if self._effective < self._configured:
+            counts = {"wanted": self._configured, "maxclients": self._effective, "open_files_max": fd_budget.allowed()}
             log.warning("maxclients_reduced", **counts, hint="increase 'ulimit -n'")
 
     def look(self) -> None:
-        """To be called several times a second: data files come and go."""
-        config, data_files = self._live.config, self._count()
-        fitting = min(self._wanted, fd_budget.clients_max(config, data_files))
-        if fitting != config.maxclients:
-            self._given = fitting
-            self._live.adapt(dataclasses.replace(config, maxclients=fitting))
+        """Recomputes the limit. Call several times per second, as data files are created and merged."""
+        config, data_files = self._live.config, self._count_data_files()
+        limit = min(self._configured, fd_budget.clients_max(config, data_files))
+        if limit != config.maxclients:
+            self._effective = limit
+            self._live.adapt(dataclasses.replace(config, maxclients=limit))
         full = not fd_budget.has_room(config, data_files)
         if full is not self._full:
             self._full = full
@@ -53,13 +53,13 @@ class Places:
             for replica in self._replicas:
                 replica.proposer.refuse("files", _FULL if full else None)
 
-    def _count(self) -> int:
+    def _count_data_files(self) -> int:
         return sum(replica.engine.file_count for replica in self._replicas)
 
-    def _note(self, config: Config) -> None:
-        if config.maxclients != self._given:
-            self._wanted = self._given = config.maxclients
+    def _on_config_change(self, config: Config) -> None:
+        if config.maxclients != self._effective:
+            self._configured = self._effective = config.maxclients
 
     def _check(self, config: Config) -> None:
         if config.maxclients > self._live.config.maxclients:
-            fd_budget.check_maxclients(config, self._count())
+            fd_budget.check_maxclients(config, self._count_data_files())

@@ -1,11 +1,11 @@
-"""CLIENT PAUSE: commands that are put off until the pause is over.
+"""CLIENT PAUSE: defers commands until the pause ends.
 
-A connection whose next command must wait runs nothing more and reads nothing more: the command stays in its backlog and
-is run, with what is behind it, when the pause ends. Commands that are wrong anyhow are answered at once. Meanwhile this
-node does not ask for the removal of expired keys either.
+A connection whose next command is paused stops executing and reading. The command stays in its backlog and runs, with
+those after it, when the pause ends. Invalid commands get their error immediately. During a pause this node does not
+propose the removal of expired keys.
 
-The pause of a client of the standalone view is for all nodes that its node has a link to; that of a client of the
-cluster view for its node alone, as with Redis Cluster.
+A pause requested in the standalone view applies to this node and all connected peers. In the cluster view it applies
+only to this node, as in Redis Cluster.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from respkv.commands.core.table import Spec
 from respkv.raft.group import Clock
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
-from respkv.server.events.peer_messages import PAUSE, PeerMessages, Told_
+from respkv.server.events.peer_messages import PAUSE, PeerMessages, Response
 
-_OBEYED_S: Final = 5.0  # for who pauses a cluster relies on it
-_SPEAKS: Final = frozenset(("publish", "spublish", "pfcount"))  # no writes, but Redis may replicate them
+_PEER_TIMEOUT_S: Final = 5.0  # generous, because the client relies on every node being paused
+_MAY_REPLICATE: Final = frozenset(("publish", "spublish", "pfcount"))  # not writes, but Redis may replicate them
 
 
 class Pause:
-    """One node's pause.
+    """The CLIENT PAUSE state of one node.
 
     Args:
-        changed: called with whether there is one.
+        changed: called with True when a pause begins, and with False when it ends.
     """
 
     def __init__(self, peer_messages: PeerMessages, changed: Callable[[bool], None]) -> None:
@@ -36,30 +36,29 @@ class Pause:
         self._changed = changed
         self._peer_messages = peer_messages
         self._ends_at = 0.0
-        self.held: dict[Connection, None] = {}  # the clients that wait
-        self._unsure: dict[Connection, None] = {}  # those whose command may turn out to be none that has to wait
+        self.held: dict[Connection, None] = {}  # the paused connections
+        self._to_recheck: dict[Connection, None] = {}  # paused connections to check again at the next tick
         peer_messages.handlers[PAUSE] = self._on_pause
 
     def begin(self, seconds: float, *, everything: bool) -> None:
-        """A pause for `seconds` from now, of all commands or of writes. One that is on becomes longer and stricter, not
-        shorter."""
+        """Pauses writes, or all commands, for `seconds`. An active pause only becomes longer or stricter."""
         self._ends_at = max(self._ends_at if self.active else 0.0, Clock.now() + seconds)
         self.everything = everything or (self.active and self.everything)
         self.active = True
         self._changed(True)
 
     def tick(self) -> None:
-        """To be called about ten times per second."""
+        """Ends an expired pause and retries the connections marked for a recheck. Call about ten times per second."""
         if self.active and self._ends_at <= Clock.now():
             self.end()
-        unsure, self._unsure = self._unsure, {}
-        for connection in unsure:
+        to_recheck, self._to_recheck = self._to_recheck, {}
+        for connection in to_recheck:
             if connection in self.held:
                 del self.held[connection]
                 connection.resume(HELD)
 
     def end(self) -> None:
-        """The pause is over: who has waited goes on."""
+        """Ends the pause and resumes the paused connections."""
         if not self.active:
             return
         self.active = self.everything = False
@@ -69,29 +68,29 @@ class Pause:
             connection.resume(HELD)
 
     def holds(self, spec: Spec) -> bool:
-        """Whether this command must wait."""
-        writes = spec.is_write and not spec.name.startswith("script|")  # these change no keys
-        return self.everything or writes or spec.name in _SPEAKS
+        """Returns whether the current pause applies to this command."""
+        writes = spec.is_write and not spec.name.startswith("script|")  # SCRIPT subcommands change no keys
+        return self.everything or writes or spec.name in _MAY_REPLICATE
 
     def hold(self, connection: Connection) -> None:
         self.held[connection] = None
         connection.flow.pause(HELD)
 
     def look_again(self, connection: Connection) -> None:
-        """The script that it runs may have been loaded on another node just now: then this one will soon know it."""
-        self._unsure[connection] = None
+        """Retries the connection at the next tick: its script may have just been loaded on another node."""
+        self._to_recheck[connection] = None
 
     def forget(self, connection: Connection) -> None:
         self.held.pop(connection, None)
-        self._unsure.pop(connection, None)
+        self._to_recheck.pop(connection, None)
 
-    # -- all nodes
+    # -- cluster-wide pauses
 
-    def tell(self, milliseconds: int, *, everything: bool, done: Callable[[list[Told_]], None]) -> None:
-        """Tells all other nodes to do the same; 0 ms ends a pause."""
-        self._peer_messages.ask(PAUSE, (milliseconds, everything), done, within_s=_OBEYED_S)
+    def tell(self, milliseconds: int, *, everything: bool, done: Callable[[list[Response]], None]) -> None:
+        """Asks all connected peers to pause for `milliseconds`; 0 ends their pause."""
+        self._peer_messages.ask(PAUSE, (milliseconds, everything), done, within_s=_PEER_TIMEOUT_S)
 
-    def _on_pause(self, peer: str, message: list[Any]) -> Told_:
+    def _on_pause(self, peer: str, message: list[Any]) -> Response:
         _, _, _, milliseconds, everything = message
         if milliseconds:
             self.begin(milliseconds / 1000, everything=everything)

@@ -1,1 +1,1 @@
-"""What is counted and measured, and how it is shown."""
+"""Statistics and timings, and their exposure through INFO, Prometheus and the health probes."""

@@ -1,16 +1,16 @@
-"""How long something took, counted by size."""
+"""A histogram of durations with fixed buckets, for Prometheus."""
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from typing import Final
 
-# 50 us to 13 s, each twice the one before: from a fast fdatasync to a disk in trouble.
+# Bucket bounds double from 50 us to 13 s, which covers a fast fdatasync as well as a failing disk.
 BOUNDS_SECONDS: Final = tuple(0.00005 * 2**i for i in range(19))
 
 
 class Histogram:
-    """Counts of seconds by size, cheap enough for every fsync. Not thread-safe: one writer."""
+    """Counts durations by bucket, cheaply enough for every fsync. Not thread-safe: use a single writer."""
 
     __slots__ = ("counts", "sum_seconds")
 
@@ -23,7 +23,7 @@ class Histogram:
         self.sum_seconds += seconds
 
     def buckets(self) -> list[tuple[str, float]]:
-        """Cumulative counts by upper bound, as Prometheus wants them."""
+        """Returns the cumulative count for each upper bound, in Prometheus's format."""
         found = []
         total = 0
         for bound, count in zip((*map(repr, BOUNDS_SECONDS), "+Inf"), self.counts, strict=True):

@@ -1,6 +1,6 @@
-"""How long commands took: counts by size, for percentiles and for LATENCY HISTOGRAM.
+"""Histograms of command latency, for the percentiles in INFO and for LATENCY HISTOGRAM.
 
-A time in nanoseconds is counted in the bucket of its four highest bits, so a percentile is at most an eighth too high.
+A duration in nanoseconds is bucketed by its four most significant bits, so a percentile is at most an eighth too high.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import Final
 
 _STEPS_BITS: Final = 3
 _STEPS: Final = 1 << _STEPS_BITS
-_LINEAR_NS: Final = _STEPS  # below that a bucket is a nanosecond
+_LINEAR_NS: Final = _STEPS  # below this, buckets are one nanosecond wide
 _FIRST_NS: Final = 1024  # the first bucket that LATENCY HISTOGRAM shows
 
 
@@ -20,7 +20,7 @@ def _bucket(time_ns: int) -> int:
 
 
 def _bound_ns(bucket: int) -> int:
-    """The longest time in a bucket."""
+    """Returns the longest duration that falls into `bucket`."""
     if bucket < 2 * _LINEAR_NS:
         return bucket
     shift = (bucket >> _STEPS_BITS) - 1
@@ -28,7 +28,7 @@ def _bound_ns(bucket: int) -> int:
 
 
 class Times:
-    """A distribution of times."""
+    """A histogram of durations with logarithmic buckets."""
 
     def __init__(self) -> None:
         self._counts: dict[int, int] = {}
@@ -40,7 +40,7 @@ class Times:
         self.count += times
 
     def percentiles(self, wanted: Sequence[float]) -> list[float]:
-        """The times, in microseconds, that so many percent of all do not exceed."""
+        """Returns the duration, in microseconds, at each of the `wanted` percentiles."""
         found = []
         ordered = sorted(self._counts.items())
         for percent in wanted:
@@ -54,7 +54,7 @@ class Times:
         return found
 
     def histogram(self) -> dict[int, int]:
-        """Microseconds, each about twice the one before, to how many took no longer; none that adds nothing."""
+        """Returns cumulative counts by upper bound in microseconds. Bounds double, and empty buckets are omitted."""
         found: dict[int, int] = {}
         bound_ns, seen, shown = _FIRST_NS, 0, 0
         for bucket, count in sorted(self._counts.items()):

@@ -1,7 +1,7 @@
-"""The sections of INFO that Redis has, with this node's figures.
+"""The INFO sections that Redis defines, with this node's values.
 
-All fields of Redis are there, in its order. What Redis tells of things that respkv does not have (forks, RDB files,
-Lua, defragmentation, I/O threads) is shown as what Redis shows for none.
+Every Redis field is present, in Redis's order. Fields for things that respkv lacks or does not measure (forks, RDB
+files, Lua memory, defragmentation, I/O threads) have the value that Redis reports when they are unused.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def server(server: MetricSources, *, cluster_view: bool) -> Fields:
 
 @cache
 def _compiler_version() -> str:
-    """Of the compiler that this Python was made with."""
+    """Returns the version of the compiler that built this Python."""
     found = re.search(r"\d+(\.\d+)*", platform.python_compiler())
     return found[0] if found else "0.0.0"
 
@@ -84,9 +84,11 @@ def clients(server: MetricSources) -> Fields:
 
 
 def memory(server: MetricSources) -> Fields:
-    """`used_memory` is what the process has resident but for mapped files, whose pages the system may take back. What
-    is compared with `maxmemory` is that without `mem_not_counted_for_evict`: what keys take, and collections in use
-    (`respkv.server.limits.eviction`)."""
+    """Returns the memory section.
+
+    `used_memory` is the resident size without mapped files, whose pages the kernel can reclaim. `maxmemory` is compared
+    with `used_memory` minus `mem_not_counted_for_evict`, which is the memory of keys and in-memory collections.
+    """
     found, config = process_memory(), server.config.config
     resident, used, peak = found.resident, found.used, found.peak
     total, keys_bytes = usable_bytes(), server.evictor.key_bytes()
@@ -156,7 +158,7 @@ def memory(server: MetricSources) -> Fields:
 
 
 def human(count: int) -> str:
-    """As Redis writes sizes: 1.50M."""
+    """Formats a size in bytes as Redis does, for example `1.50M`."""
     value = float(count)
     if count < 1024:
         return f"{count}B"
@@ -168,7 +170,7 @@ def human(count: int) -> str:
 
 
 def persistence(server: MetricSources) -> Fields:
-    """The journal in the words of Redis's append-only file; there are no RDB files, and nothing is ever unsaved."""
+    """Returns the persistence section. The AOF fields describe the journal; the RDB fields report nothing unsaved."""
     journal = server.journal
     return {
         "loading": 0,
@@ -269,7 +271,7 @@ def stats(server: MetricSources) -> Fields:
 
 
 def _stale_percent(server: MetricSources) -> float:
-    """Of the keys with an expiry, those that have expired and are still to be removed."""
+    """Returns the percentage of keys with an expiry that have expired but are not yet removed."""
     stale = expiring = 0
     for replica in server.replicas:
         stale += len(list(replica.machine.db.deadlines.due_keys(replica.machine.time.now_ms())))
@@ -278,7 +280,7 @@ def _stale_percent(server: MetricSources) -> float:
 
 
 def replication(server: MetricSources) -> Fields:
-    """Replication is Raft's, per shard; to a client of Redis every node is a master that nobody follows."""
+    """Returns the replication section. Raft replicates the shards, so every node reports a master without replicas."""
     return {
         "role": "master",
         "connected_slaves": 0,
@@ -309,7 +311,7 @@ def cpu(server: MetricSources) -> Fields:
 
 
 def commandstats(server: MetricSources) -> Fields:
-    """Times: see `respkv.server.metrics.stats`."""
+    """Returns the commandstats section. Times are event loop time, excluding waits for the disk or other nodes."""
     return {
         f"cmdstat_{spec.name}": (
             f"calls={found.calls},usec={found.seconds * 1e6:.0f},"

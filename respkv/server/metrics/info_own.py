@@ -1,17 +1,17 @@
-"""The sections of INFO that are respkv's own: `raft`, a line for each replica on this node, and `respkv`.
+"""The INFO sections specific to respkv: `raft`, with one line per replica on this node, and `respkv`.
 
-| line of `raft` | |
-| --- | --- |
-| `role` | leader, follower; learner: repairs itself, or has not met the other nodes, and does not vote |
-| `term`, `leader` | as this replica knows them; `-` if it knows no leader |
-| `commit`, `applied`, `last` | indexes: known committed, applied here, newest in the log |
-| `durable`, `synced` | indexes up to which the journal, and the Bitcask log, are on the disk |
-| `log_entries`, `log_bytes` | the part of the log that is kept |
-| `keys`, `bytes`, `live_bytes` | of the Bitcask log; expired keys count until they are removed |
-| `pending_bytes` | writes of clients that have no outcome yet |
-| `voter_status` | voter, learner, stranger, new: see `respkv.raft.rejoin` |
-| `repairs` | how often this replica began anew since the node was started, because its files were damaged |
-| `lag`, `lag_<node>` | on a leader, entries that the slowest, and each, follower has not acknowledged |
+| field of `raft`               | meaning                                                                            |
+| ----------------------------- | ---------------------------------------------------------------------------------- |
+| `role`                        | leader, follower, or learner (non-voter: being repaired, or no peer contacted yet) |
+| `term`, `leader`              | as known to this replica; `-` if it knows no leader                                |
+| `commit`, `applied`, `last`   | log indexes: highest committed, highest applied here, last in the log              |
+| `durable`, `synced`           | the indexes up to which the journal and the Bitcask log are on disk                |
+| `log_entries`, `log_bytes`    | the size of the retained Raft log                                                  |
+| `keys`, `bytes`, `live_bytes` | the size of the Bitcask log; expired keys count until they are removed             |
+| `pending_bytes`               | client writes in flight                                                            |
+| `standing`                    | voter status: voter, learner, stranger or new; see `respkv.raft.rejoin`            |
+| `repairs`                     | times this replica was rebuilt because of corruption since the node started        |
+| `lag`, `lag_<node>`           | on a leader, the entries not yet acknowledged by the slowest and by each follower  |
 """
 
 from __future__ import annotations

@@ -1,15 +1,15 @@
-"""The latency monitor: when, and for how long, something kept the node from serving, by kind.
+"""The latency monitor: records when, and for how long, the node was delayed, by event type.
 
-Off (`latency-monitor-threshold` 0) nothing is noted. A kind keeps its newest `SAMPLES_MAX` spikes, one a second at
-the most, the longest of it.
+Nothing is recorded while `latency-monitor-threshold` is 0. Each event type keeps its latest `SAMPLES_MAX` spikes, and
+only the longest spike of any one second.
 
-| event | what took so long |
-| --- | --- |
-| `command`, `fast-command` | one command, or a burst of plain GETs; `fast` are those that should never be slow |
-| `aof-fsync-always` | an fdatasync of the journal, for which writes wait (reads do not) |
-| `expire-cycle` | removing keys that have expired |
-| `eviction-cycle`, `eviction-del` | looking for keys to evict; removing them |
-| `loop-stall` | anything else: the loop did not come back to its clock in time |
+| event                            | cause                                                                      |
+| -------------------------------- | -------------------------------------------------------------------------- |
+| `command`, `fast-command`        | one command or a batch of plain GETs; `fast` commands should never be slow |
+| `aof-fsync-always`               | an fdatasync of the journal, which delays writes but not reads             |
+| `expire-cycle`                   | removing expired keys                                                      |
+| `eviction-cycle`, `eviction-del` | choosing keys to evict; removing them                                      |
+| `loop-stall`                     | anything else that made a timer of the event loop fire late                |
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 SAMPLES_MAX: Final = 160
 _GRAPH_COLUMNS: Final = 80
 _GRAPH_ROWS: Final = 4
-_GRAPH_INKS: Final = "_o#"
+_GRAPH_CHARS: Final = "_o#"
 
 
 class Sample(NamedTuple):
@@ -30,7 +30,7 @@ class Sample(NamedTuple):
 
 
 class Event:
-    """The spikes of one kind; `max_ms` is the longest ever."""
+    """The latency spikes of one event type. `max_ms` is the all-time maximum."""
 
     def __init__(self) -> None:
         self.samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)
@@ -44,50 +44,50 @@ class Event:
 
 
 class LatencyMonitor:
-    """All kinds. `threshold_ms` 0 is off."""
+    """The latency spikes of all event types. A `threshold_ms` of 0 disables recording."""
 
     def __init__(self) -> None:
         self.threshold_ms = 0
         self.events: dict[str, Event] = {}
-        self._noted_s = 0.0
+        self._recorded_s = 0.0
 
     def note(self, event: str, seconds: float) -> None:
-        """Something of this kind took so long; it counts if that reaches the threshold."""
+        """Records a spike of type `event` if `seconds` reaches the threshold."""
         millis = int(seconds * 1000)
         if 0 < self.threshold_ms <= millis:
             self.events.setdefault(event, Event()).add(int(time.time()), millis)
-            self._noted_s += seconds
+            self._recorded_s += seconds
 
     def explains(self, seconds: float) -> bool:
-        """Whether what was noted since the last call accounts for so long a time, or half of it."""
-        noted, self._noted_s = self._noted_s, 0.0
-        return 2 * noted >= seconds
+        """Returns whether the spikes recorded since the last call account for at least half of a delay of `seconds`."""
+        recorded, self._recorded_s = self._recorded_s, 0.0
+        return 2 * recorded >= seconds
 
     def reset(self, names: list[str]) -> int:
-        """Forgets these kinds, or all if there is none; how many of them there were."""
-        gone = [name for name in names or list(self.events) if self.events.pop(name, None) is not None]
-        return len(gone)
+        """Clears the named event types, or all if `names` is empty. Returns the number cleared."""
+        cleared = [name for name in names or list(self.events) if self.events.pop(name, None) is not None]
+        return len(cleared)
 
 
 def graph(name: str, event: Event) -> str:
-    """The spikes as a picture in text, one column each, with their ages below, drawn as Redis does."""
+    """Draws the spikes as LATENCY GRAPH does in Redis: one column per spike, with its age below."""
     now = int(time.time())
     shown = list(event.samples)[-_GRAPH_COLUMNS:]
     highest, lowest = max(s.millis for s in shown), min(s.millis for s in shown)
-    steps = _GRAPH_ROWS * len(_GRAPH_INKS)
+    steps = _GRAPH_ROWS * len(_GRAPH_CHARS)
     heights = [min(steps - 1, (s.millis - lowest) * steps // max(1, highest - lowest)) for s in shown]
-    floors = reversed(range(0, steps, len(_GRAPH_INKS)))
-    rows = ["".join(_ink(height - floor) for height in heights) for floor in floors]
+    floors = reversed(range(0, steps, len(_GRAPH_CHARS)))
+    rows = ["".join(_graph_char(height - floor) for height in heights) for floor in floors]
     ages = [_age(now - s.at_s) for s in shown]
     rows += ["".join(age[i : i + 1] or " " for age in ages) for i in range(-1, max(map(len, ages)))]
     title = f"{name} - high {highest} ms, low {lowest} ms (all time high {event.max_ms} ms)"
     return "\n".join([title, "-" * _GRAPH_COLUMNS, *rows]) + "\n"
 
 
-def _ink(height: int) -> str:
+def _graph_char(height: int) -> str:
     if height < 0:
         return " "
-    return _GRAPH_INKS[height] if height < len(_GRAPH_INKS) else "|"
+    return _GRAPH_CHARS[height] if height < len(_GRAPH_CHARS) else "|"
 
 
 def _age(seconds: int) -> str:
@@ -98,16 +98,16 @@ def _age(seconds: int) -> str:
 
 
 def report(monitor: LatencyMonitor, slower_than_us: int) -> str:
-    """What LATENCY DOCTOR says."""
+    """Returns the text of LATENCY DOCTOR."""
     if not monitor.events:
-        return _DISABLED if monitor.threshold_ms == 0 else _NOTHING
+        return _DISABLED if monitor.threshold_ms == 0 else _NO_SPIKES
     lines = [_OBSERVED, ""]
     lines += [_diagnosis(number, *each) for number, each in enumerate(monitor.events.items(), 1)]
-    advices = [_ADVICE[name] for name in monitor.events if name in _ADVICE]
+    suggestions = [_ADVICE[name] for name in monitor.events if name in _ADVICE]
     if "command" in monitor.events and (slower_than_us < 0 or slower_than_us > monitor.threshold_ms * 1000):
-        advices.append(f"Let the slow log have them: CONFIG SET slowlog-log-slower-than {monitor.threshold_ms * 1000}.")
-    if advices:
-        lines += ["", "What helps:", "", *(f"- {advice}" for advice in advices)]
+        suggestions.append(f"Log the slow commands: CONFIG SET slowlog-log-slower-than {monitor.threshold_ms * 1000}.")
+    if suggestions:
+        lines += ["", "Advice:", "", *(f"- {advice}" for advice in suggestions)]
     return "\n".join(lines) + "\n"
 
 
@@ -117,22 +117,22 @@ def _diagnosis(number: int, name: str, event: Event) -> str:
     deviation = sum(abs(millis - average) for millis in times) / len(times)
     period = (event.samples[-1].at_s - event.samples[0].at_s) / len(times)
     return (
-        f"{number}. {name}: {len(times)} latency spikes, one in {period:.2f} s, of {int(average)} ms on average "
-        f"(mean deviation {int(deviation)} ms); the longest ever took {event.max_ms} ms."
+        f"{number}. {name}: {len(times)} latency spikes, one every {period:.2f} s, {int(average)} ms on average "
+        f"(mean deviation {int(deviation)} ms); all-time maximum {event.max_ms} ms."
     )
 
 
-_DISABLED: Final = "The latency monitor is off. CONFIG SET latency-monitor-threshold <milliseconds> switches it on.\n"
-_NOTHING: Final = "No latency spikes are noted.\n"
-_OBSERVED: Final = "This is what kept the node from serving:"
+_DISABLED: Final = "The latency monitor is off. CONFIG SET latency-monitor-threshold <milliseconds> enables it.\n"
+_NO_SPIKES: Final = "No latency spikes were recorded.\n"
+_OBSERVED: Final = "Latency spikes were recorded for these events:"
 _ADVICE: Final = {
-    "command": "Check the slow log (SLOWLOG GET) for the commands that take long: each holds up all clients of a node.",
-    "fast-command": "Commands that are fast by nature were slow: the system does not give this process its time. Lower "
-    "the load, look for noisy neighbours, give the node a machine of its own.",
-    "aof-fsync-always": "Writes wait for the journal's fdatasync: use a faster disk, give the journal one of its own, "
+    "command": "Check the slow log (SLOWLOG GET) for slow commands: each one blocks all clients of the node.",
+    "fast-command": "Normally fast commands were slow, so the process is not getting enough CPU time. Reduce "
+    "the load, look for noisy neighbours, or give the node a dedicated machine.",
+    "aof-fsync-always": "Writes wait for the journal's fdatasync: use a faster disk, give the journal a dedicated one, "
     "or, if you can afford to lose the last second's writes in a power failure, set appendfsync to everysec.",
-    "expire-cycle": "Many keys expire at the same moment: spread their times to live.",
-    "eviction-cycle": "Keys are evicted in masses: raise maxmemory, or lower it in small steps.",
-    "loop-stall": "The node's loop was held up by something other than a command: by another process, or by its own "
-    "background work. INFO persistence and the log tell what it was doing.",
+    "expire-cycle": "Many keys expire at the same moment: add jitter to their TTLs.",
+    "eviction-cycle": "Many keys are evicted at once: raise maxmemory, or lower it in small steps.",
+    "loop-stall": "The event loop was stalled by something other than a command: another process, or the node's "
+    "background work. INFO persistence and the log show what it was doing.",
 }

@@ -40,7 +40,7 @@ def _response(method: str, problem: str | None) -> _Response:
 
 
 def _problem(path: str, readiness: Readiness) -> str | None:
-    """Runs on the event loop, which is all that `/healthz` asks."""
+    """Returns why the probe fails, or None. This runs on the event loop, so `/healthz` passes by getting here."""
     return readiness.problem() if path == "/readyz" else None
 
 

@@ -1,8 +1,8 @@
-"""The Prometheus endpoint: reads plain numbers where they are, when somebody asks.
+"""The Prometheus endpoint, which reads the server's counters at scrape time.
 
-The server counts in plain ints. A metric here is a name and a callable that returns the number (or one number per
-combination of label values) at scrape time; nothing is paid for it otherwise. Scrapes run in a thread of their own, so
-a callable must only read, and should copy a dict that the loop may grow.
+The server counts in plain ints. A metric is a name and a callable that returns its value, or one value per combination
+of labels, so it costs nothing between scrapes. Scrapes run in a separate thread: a callable must only read, and should
+copy any dict that the event loop may modify.
 """
 
 from __future__ import annotations
@@ -73,10 +73,9 @@ class Metrics(Collector):
         addresses: Sequence[str],
         around: Callable[[WSGIApplication], WSGIApplication] = lambda metrics: metrics,
     ) -> Callable[[], None]:
-        """Serves `http://address:port/metrics` from a thread, at the first of `addresses`; returns what stops it.
-        `around` may answer other paths.
+        """Serves `/metrics` from a thread on the first of `addresses`, and returns the function that stops it.
 
-        Raises ConfigError.
+        `around` wraps the WSGI application and may serve other paths. Raises ConfigError.
         """
         registry = CollectorRegistry(auto_describe=False)
         registry.register(self)

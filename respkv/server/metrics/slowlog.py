@@ -1,7 +1,7 @@
-"""The slow log: the newest commands that kept the node's loop busy for longer than `slowlog-log-slower-than`.
+"""The slow log: the latest commands that blocked the event loop for longer than `slowlog-log-slower-than`.
 
-An entry is as in Redis: at most 32 arguments of at most 128 bytes, what is secret left out. Of plain GETs that were run
-together the first is shown, and how many more there were; the time is that of all.
+As in Redis, an entry has at most 32 arguments of at most 128 bytes each, with secrets redacted. A batch of plain GETs
+is one entry that shows the first GET, the number of others, and their total time.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Entry(NamedTuple):
 
 
 class Slowlog:
-    """At most `length_max` entries; their ids never repeat while the node runs."""
+    """Keeps the latest `length_max` entries. Entry ids are unique while the node runs."""
 
     def __init__(self, length_max: int) -> None:
         self._entries: deque[Entry] = deque(maxlen=length_max)
@@ -53,7 +53,7 @@ class Slowlog:
         self._entries.append(entry)
 
     def newest(self, count: int) -> list[Entry]:
-        """At most `count`, the newest first; -1 is all."""
+        """Returns up to `count` entries, newest first, or all entries if `count` is -1."""
         return list(islice(reversed(self._entries), count if count >= 0 else None))
 
     def clear(self) -> None:
@@ -61,7 +61,7 @@ class Slowlog:
 
 
 def trimmed(args: Sequence[bytes]) -> list[bytes]:
-    """As an entry shows a command."""
+    """Returns a command's arguments redacted and truncated for a slow log entry."""
     args = redacted(args)
     shown = [_trimmed(arg) for arg in args[:ARGUMENTS_MAX]]
     if len(args) > ARGUMENTS_MAX:

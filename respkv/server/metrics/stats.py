@@ -1,9 +1,8 @@
-"""What a node counts of its clients' commands since its start, or since CONFIG RESETSTAT.
+"""A node's command statistics since startup or CONFIG RESETSTAT.
 
-The time of a command is that for which it kept the node's loop busy, as in Redis: what it waited for the disk, for
-other nodes, or for its turn, is not in it. Each command that goes through `respkv.server.dispatch.general` is measured.
-What `respkv.server.dispatch.batched` runs itself shares the time that it took together. The time for which a shard's
-leader runs a write counts if it was slow.
+As in Redis, a command's time is the time for which it occupied the event loop; waiting for the disk, other nodes or
+other clients is excluded. Commands on the general path are timed individually. Commands on the batched path share their
+total time equally. A write's execution time on the shard's leader is added only if it was slow.
 """
 
 from __future__ import annotations
@@ -16,14 +15,14 @@ from respkv.commands.core.table import Spec
 from respkv.reply import RespError
 from respkv.server.metrics.histograms import Times
 
-RATE_S: Final = 0.9  # shortest time over which a rate is taken
+RATE_S: Final = 0.9  # shortest interval over which a rate is computed
 
-# What is refused before it is run: it was rejected, and did not fail.
+# Errors returned before execution. They count as rejected calls, not as failed calls.
 _REJECTIONS: Final = frozenset(("CLUSTERDOWN", "CROSSSLOT", "EXECABORT", "MISCONF", "MOVED", "NOAUTH", "NOPERM", "OOM"))
 
 
 class CommandStats:
-    """Of one command: `calls` that were run, the time they took, and how many were refused or ended in an error."""
+    """The statistics of one command: executed calls and their time, rejected calls, and failed calls."""
 
     def __init__(self) -> None:
         self.calls = self.rejected = self.failed = 0
@@ -32,37 +31,37 @@ class CommandStats:
 
 
 class Stats:
-    """Plain counters."""
+    """The counters of one node, as reported by INFO and Prometheus."""
 
     def __init__(self) -> None:
-        self.tracking = True  # `latency-tracking`: whether distributions are kept
+        self.tracking = True  # `latency-tracking`: whether histograms are kept
         self.reset()
 
     def reset(self) -> None:
         self.commands = 0
-        self.reads = 0  # from clients' sockets
-        self.writes = 0  # to them
-        self.expire_s = 0.0  # to find what has expired and to propose its removal
-        self.hits = self.misses = 0  # of GETs
+        self.reads = 0  # reads from client sockets
+        self.writes = 0  # writes to client sockets
+        self.expire_s = 0.0  # time spent finding expired keys and proposing their removal
+        self.hits = self.misses = 0  # keyspace lookups by GET
         self.errors = 0
         self.connections = 0
         self.rejected = 0
         self.error_codes: Counter[str] = Counter()
         self.by_command: defaultdict[Spec, CommandStats] = defaultdict(CommandStats)
-        self.together: Counter[Spec] = Counter()  # calls that were not measured one by one,
-        self.together_s = 0.0  # and the time that all of them took
+        self.together: Counter[Spec] = Counter()  # batched calls, which are not timed individually
+        self.together_s = 0.0  # the total time of those calls
         self.commands_per_s = 0
         self._sample = (time.monotonic(), 0)
 
     def sample(self) -> None:
-        """Works out the rate since the last call; to be called about once a second."""
+        """Updates `commands_per_s`. Call about once per second."""
         now, (then, commands) = time.monotonic(), self._sample
         if now - then >= RATE_S:
             self.commands_per_s = round((self.commands - commands) / (now - then))
             self._sample = (now, self.commands)
 
     def ran(self, spec: Spec, seconds: float, times: int = 1) -> None:
-        """A command was run as far as it could be at once, so many times, and took `seconds` each time."""
+        """Records `times` calls of a command, each of which occupied the event loop for `seconds`."""
         stats = self.by_command[spec]
         stats.calls += times
         stats.seconds += seconds * times
@@ -70,7 +69,7 @@ class Stats:
             stats.times.add(seconds, times)
 
     def error(self, spec: Spec | None, error: RespError, *, ran: bool = True) -> None:
-        """A client is answered `error`; `ran` says whether `ran` was told of its command."""
+        """Records an error reply. `ran` says whether the command was already counted as a call."""
         code = error.text.partition(" ")[0]
         if not error.is_counted:
             self.errors += 1
@@ -85,7 +84,7 @@ class Stats:
             stats.failed += 1
 
     def share_time(self) -> None:
-        """Counts the commands that were run together. To be called often, as each takes as long as the others then."""
+        """Divides the total time of the batched calls equally between them. Call often to keep averages meaningful."""
         if calls := sum(self.together.values()):
             each_s = max(0.0, self.together_s) / calls
             for spec, count in self.together.items():
@@ -95,6 +94,6 @@ class Stats:
         self.together_s = 0.0
 
     def commands_called(self) -> dict[Spec, CommandStats]:
-        """What there is to tell of each command, by name."""
+        """Returns the statistics of every command that was called, sorted by name."""
         self.share_time()
         return {spec: self.by_command[spec] for spec in sorted(self.by_command, key=lambda spec: spec.name)}

@@ -1,15 +1,14 @@
-"""Knows how long commands take: hands times to the counters, the slow log and the latency monitor.
+"""Passes command timings to the statistics, the slow log and the latency monitor.
 
-What goes through `respkv.server.dispatch.general` is measured command by command. What `respkv.server.dispatch.batched`
-runs itself costs too little for that: only a read whose value is not at hand is measured. The commands are counted, and
-share the time that they took together, every `SHARE_S`. Who wants to know of commands that take less than
-`EXACT_BELOW_US` gets all of them through dispatch (`exact`).
+Commands on the general path are timed individually. Those on the batched path are too cheap for that, except reads that
+miss the cache: they are counted, and share their total time every `SHARE_S`. If the slow log's threshold is below
+`EXACT_BELOW_US`, all commands take the general path (`exact`).
 
-A write is run by the leader of its shard, which measures that (`Machine.slow_s`) and adds a slow one to its slow log.
-What another node leads is measured here as far as this node works for it. A transaction is measured as a whole.
+A write is executed and timed by its shard's leader, which adds it to its own slow log if it is slow. For a forwarded
+command, this node times only its own work. A transaction is timed as a whole.
 
-What takes `TOLD_S` or longer, and enters the slow log, is told in the node's log too (`slow_command`): by its name
-only, since arguments may be secrets, and at most once per `TELL_EVERY_S`, with how many were not told since.
+A slow log entry of `LOG_THRESHOLD_S` or more is also logged as `slow_command`. The event has only the command's name,
+since arguments may be secret. It is logged at most once per `LOG_INTERVAL_S`, with the number of suppressed events.
 """
 
 from __future__ import annotations
@@ -35,12 +34,12 @@ from respkv.shard.protocol.transaction import EXEC_OP
 
 EXACT_BELOW_US: Final = 1000
 COSTLY_S: Final = 0.00005
-"""A command that takes as long does not share the time of others: most take a fifth of it."""
+"""A command that takes at least this long is timed individually. Most commands take a fifth of it."""
 SHARE_S: Final = 0.025
-TOLD_S: Final = 0.1
-TELL_EVERY_S: Final = 1.0
+LOG_THRESHOLD_S: Final = 0.1
+LOG_INTERVAL_S: Final = 1.0
 _NEVER: Final = float("inf")
-_SCRIPT: Final = "?:0"  # the address of what a script calls, as in Redis
+_SCRIPT_ADDRESS: Final = "?:0"  # the client address of a script's commands, as in Redis
 TRANSACTION: Final = (b"EXEC", b"... (a transaction as a whole)")
 _REMOVALS: Final = {EXPIRE_OP: "expire-cycle", EVICT_OP: "eviction-del"}
 
@@ -48,7 +47,7 @@ log = structlog.get_logger()
 
 
 class Timekeeper:
-    """One for a node. Times are in seconds unless they say otherwise."""
+    """Records the command timings of one node. Times are in seconds unless their names say otherwise."""
 
     def __init__(self, stats: Stats) -> None:
         self.stats = stats
@@ -56,12 +55,12 @@ class Timekeeper:
         self.latency = LatencyMonitor()
         self.exact = False
         self.slow_s = 0.0
-        self.running: Spec | None = None  # what dispatch runs, once it has found that it may
-        self.elsewhere = False  # and whether, as a command about data, not or not only on a shard that is led here
+        self.running: Spec | None = None  # the admitted command that the general path is executing
+        self.elsewhere = False  # whether that is a data command that involves a shard led by another node
         self._slowlog_s = _NEVER
         self._latency_s = _NEVER
-        self._told_at = -_NEVER
-        self._untold = 0
+        self._logged_at = -_NEVER
+        self._suppressed = 0
 
     def configure(self, config: Config) -> None:
         slower_than_us = config.slowlog_slower_than_us
@@ -74,7 +73,7 @@ class Timekeeper:
         self.stats.tracking = config.latency_tracking
 
     def tick(self, late_s: float) -> None:
-        """To be called every `SHARE_S`; `late_s` later than it should have been."""
+        """Divides batched time and detects event loop stalls. Call every `SHARE_S`; `late_s` is the timer's delay."""
         self.stats.share_time()
         explained = self.latency.explains(late_s)
         if late_s >= self._latency_s and not explained:
@@ -83,24 +82,24 @@ class Timekeeper:
     # -- commands
 
     def ran(self, connection: Connection, args: Sequence[bytes], seconds: float, *, later: bool) -> None:
-        """Dispatch has done for a command what can be done at once; `later`: its shard does the rest, or all."""
+        """Records the dispatch time of the `running` command. `later` means that its shard has yet to complete it."""
         spec = self.running
         if spec is None:
             return
         elsewhere, self.elsewhere = self.elsewhere, False
         self.stats.ran(spec, seconds)
         if seconds >= self.slow_s and (elsewhere or not (later and spec.kind == "data")):
-            self._slow(connection, spec, args, seconds)
+            self._record_slow(connection, spec, args, seconds)
 
     def took(self, connection: Connection, spec: Spec, args: Sequence[bytes], seconds: float) -> None:
-        """A read that went another way took so long, which is more than the others with which it is counted."""
+        """Records the time of a batched read that was too slow to be averaged with the others."""
         self.stats.by_command[spec].seconds += seconds
         self.stats.together_s -= seconds
         if seconds >= self.slow_s:
-            self._slow(connection, spec, args, seconds)
+            self._record_slow(connection, spec, args, seconds)
 
     def called(self, spec: Spec, args: Sequence[bytes], seconds: float) -> None:
-        """A script has called a command, which took so long. It shares that with others, as long as it is little."""
+        """Records the time of a command called by a script. Times below `COSTLY_S` are averaged with batched calls."""
         stats = self.stats
         stats.together[spec] += 1
         if seconds < COSTLY_S:
@@ -108,54 +107,56 @@ class Timekeeper:
         else:
             stats.by_command[spec].seconds += seconds
         if seconds >= self.slow_s:
-            self._slow(None, spec, args, seconds)
+            self._record_slow(None, spec, args, seconds)
 
     def failed(self, args: Sequence[bytes], error: RespError, *, ran: bool = True) -> None:
-        """A client is answered with an error; `ran` says whether `ran` was told of the command."""
+        """Records an error reply to the command `args`. `ran` says whether it was already counted as a call."""
         spec = find(args[0])
         if spec is not None and spec.subcommands and len(args) > 1:
             spec = spec.subcommands.get(args[1].lower(), spec)
         self.stats.error(spec, error, ran=ran)
 
     def applied_slowly(self, client: Any, args: Sequence[bytes], seconds: float) -> None:
-        """A write took so long when it was applied; `client` has sent it."""
+        """Records a write from `client` that was slow to execute on the shard's leader."""
         args = command_of(list(args))[1]
         spec = COMMANDS.get(args[0])
         if spec is None:
-            self._own_applied_slowly(client, args, seconds)
+            self._record_slow_operation(client, args, seconds)
             return
         self.stats.by_command[spec].seconds += seconds
-        self._slow(client, spec, args, seconds)
+        self._record_slow(client, spec, args, seconds)
 
-    def _own_applied_slowly(self, client: Any, args: Sequence[bytes], seconds: float) -> None:
-        """The same for what no client can name: removals of keys, and a transaction as a whole."""
+    def _record_slow_operation(self, client: Any, args: Sequence[bytes], seconds: float) -> None:
+        """Records a slow internal operation: a whole transaction, or the removal of expired or evicted keys."""
         if args[0] == EXEC_OP:
             self.log(client, TRANSACTION, seconds)
-            self._slow(client, COMMANDS[b"EXEC"], TRANSACTION, seconds)
+            self._record_slow(client, COMMANDS[b"EXEC"], TRANSACTION, seconds)
         elif args[0] in _REMOVALS:
             self.latency.note(_REMOVALS[args[0]], seconds)
 
-    def _slow(self, client: Any, spec: Spec, args: Sequence[bytes], seconds: float) -> None:
+    def _record_slow(self, client: Any, spec: Spec, args: Sequence[bytes], seconds: float) -> None:
         if "skip_slowlog" not in spec.flags:
             self.log(client, args, seconds)
         if seconds >= self._latency_s:
             self.latency.note("fast-command" if "fast" in spec.flags else "command", seconds)
 
     def log(self, client: Any, args: Sequence[bytes], seconds: float) -> None:
-        """Adds to the slow log what took so long, if it is long enough."""
+        """Adds a command to the slow log if `seconds` reaches the threshold."""
         if seconds >= self._slowlog_s:
             session = getattr(client, "session", None)
-            address = session.address if session is not None else _SCRIPT if client is None else f"node {client}"
+            address = (
+                session.address if session is not None else _SCRIPT_ADDRESS if client is None else f"node {client}"
+            )
             args = [client_key(word)[1] for word in args]
             self.slowlog.add(args, seconds, address, session.name if session is not None else b"")
-            if seconds >= TOLD_S:
-                self._tell(args, seconds, address)
+            if seconds >= LOG_THRESHOLD_S:
+                self._log_slow_command(args, seconds, address)
 
-    def _tell(self, args: Sequence[bytes], seconds: float, address: str) -> None:
+    def _log_slow_command(self, args: Sequence[bytes], seconds: float, address: str) -> None:
         now = Clock.now()
-        if now - self._told_at < TELL_EVERY_S:
-            self._untold += 1
+        if now - self._logged_at < LOG_INTERVAL_S:
+            self._suppressed += 1
             return
         command, ms = command_name(args), round(seconds * 1000)
-        log.warning("slow_command", command=command, took_ms=ms, address=address, untold_before=self._untold)
-        self._told_at, self._untold = now, 0
+        log.warning("slow_command", command=command, took_ms=ms, address=address, untold_before=self._suppressed)
+        self._logged_at, self._suppressed = now, 0
