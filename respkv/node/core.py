@@ -233,7 +233,7 @@ class NodeCore:
     def _to_replica(self, peer: str, message: Any) -> None:
         kind, shard = message[0], message[1]
         replica = self.replicas.get(shard)
-        if replica is None or self._shard_count.is_open:
+        if replica is None or self._shard_count.is_open or self.vetting.is_suspended:
             return
         if kind == INTRODUCE and not self.vetting.introduced(peer, message):
             return
@@ -291,7 +291,7 @@ class NodeCore:
 
     def tick(self) -> None:
         """Drives elections, heartbeats and timeouts. Call it every `TICK_S`; any exception is fatal."""
-        if not self._shard_count.is_open:
+        if not (self._shard_count.is_open or self.vetting.is_suspended):
             for replica in self.replicas.values():
                 replica.tick()
         if self._ticks % SLOW_TICK_EVERY == 0:

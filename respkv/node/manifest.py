@@ -32,6 +32,8 @@ from respkv.storage.errors import NewerFormat
 log = structlog.get_logger()
 
 FORMAT: Final = 1
+ACCEPT_DATA_LOSS: Final = "accept-data-loss"  # a file that the operator creates in the data directory
+REFILL_REPLICAS: Final = 3  # with fewer replicas, the remaining ones cannot elect a leader to refill an empty one
 
 
 class WrongDirectory(StartError):
@@ -157,17 +159,34 @@ def inspect(directory: Path, topology: Topology, node: str) -> Manifest:
 
 
 def remedy_for(stored: Manifest) -> str:
-    """What an operator can do with a directory that belongs to another node or to a single node."""
+    """What an operator can do after the directory with the manifest `stored` has been refused."""
     if len(stored.members) == 1:
         return (
             "Its data is unchanged: start it without the [cluster] table. To join an existing cluster, move the"
             " directory aside and start with an empty one. To turn the single node into a cluster, use"
             " `respkv export` and `respkv import`, or copy its directory to every node of a fully replicated cluster."
         )
-    return (
-        "Its data is unchanged: start this node with its own directory, or with an empty one, which the other nodes"
-        " refill. To restore a backup, stop all nodes and give each the same copy."
-    )
+    replicas = len(stored.placement[0])
+    if replicas == 1:
+        if_lost = (
+            "No other node has its shards. If that directory is lost for good, create the file"
+            f" `{ACCEPT_DATA_LOSS}` in an empty directory or in a backup of this node, and start the node with it."
+        )
+    elif replicas < REFILL_REPLICAS:
+        if_lost = "With two replicas, an empty directory cannot be refilled."
+    else:
+        if_lost = (
+            "If that directory is lost, start with an empty one: the other nodes refill it, provided that a majority"
+            " of each shard's replicas still have their data."
+        )
+    return f"Its data is unchanged. Start this node with its own, current directory. {if_lost} {restore_recipe(stored)}"
+
+
+def restore_recipe(stored: Manifest) -> str:
+    """How an operator restores the whole cluster, which depends on whether every node holds every shard."""
+    if len(stored.placement[0]) == len(stored.members):
+        return "To restore from a backup or a surviving directory, stop all nodes and copy it to every node."
+    return "To restore a backup of the cluster, stop all nodes and give each node its own copy."
 
 
 def _describe(manifest: Manifest) -> str:

@@ -10,6 +10,10 @@ pairwise (`respkv.node.claims`), so a restarting node needs no more peers than R
 | two histories, either could be the cluster's | the link is blocked; a node that a majority contradicts stops     |
 | the directory is a copy of another node's    | the node waits, and stops unless every node has an identical copy |
 
+*Empty directories.* With one or two replicas per shard, an empty directory cannot be refilled, and it would found its
+shards anew. Its replicas are therefore suspended until every peer has recorded it, and the node stops if a peer
+remembers another directory. With one replica, the operator can override this with `manifest.ACCEPT_DATA_LOSS`.
+
 *Restore.* If all logs are identical no node knows of a write that another lacks, so the copies may vote. They first
 all move to `RESTORING` and only then take part; otherwise a slow node would find the others' logs already changed.
 
@@ -46,11 +50,6 @@ from respkv.raft.validation import check
 
 log = structlog.get_logger()
 
-REFILL = (
-    "Its data is unchanged. Start this node with its current directory, or move this one aside and start with an empty"
-    " one, which the other nodes refill. To restore a backup, stop all nodes and give each the same copy."
-)
-
 
 class Links(Protocol):
     """The links that are being vetted. A new link is blocked."""
@@ -84,6 +83,10 @@ class Vetting:
     Creating it records a new run; the journal must be open, which locks the directory. Every method may raise OSError,
     and WrongDirectory, after which the node must stop.
 
+    Attributes:
+        is_suspended: the directory is empty and may be standing in for one with data. The node's replicas must not be
+            ticked or given messages.
+
     Args:
         found: the result of `manifest.inspect`.
         groups: the node's Raft groups by shard, which must not have been ticked yet.
@@ -116,6 +119,17 @@ class Vetting:
         self._is_disk_full = False
         self._may_found = may_found
         self._peers: dict[str, _Peer] = {}
+        replicas = len(topology.shards[0].replicas)
+        self._override = directory / manifest.ACCEPT_DATA_LOSS
+        self._accepts_loss = replicas == 1 and self._override.exists()
+        if self._accepts_loss:
+            log.warning("data_loss_accepted", dir=str(directory), shards=sorted(groups))
+            found = replace(found, directory=manifest.new_id(), replaces=True, runs={}, confirmed={})
+        is_at_risk = bool(groups) and replicas < manifest.REFILL_REPLICAS and found.replaces and self._is_empty()
+        self.is_suspended = is_at_risk and not self._accepts_loss and not self._is_known_to_all()
+        if self.is_suspended:
+            reason = f"{directory} is empty; waiting until every node has confirmed that it replaces no data"
+            log.warning("directory_waiting", reason=reason, nodes=self._others)
         if not self._others:
             self._begin_run(replace(found, cluster=found.cluster or manifest.new_id(), joined=True))
         elif self.state is not State.COPY:
@@ -132,6 +146,18 @@ class Vetting:
         if stored.restoring:
             return State.RESTORING
         return State.MEMBER if stored.joined or self._may_found else State.JOINING
+
+    @property
+    def _remedy(self) -> str:
+        return manifest.remedy_for(self.manifest)
+
+    def _is_empty(self) -> bool:
+        return all(group.log.last_index == 1 for group in self._groups.values())
+
+    def _is_known_to_all(self) -> bool:
+        """Whether every peer has recorded this directory or runs an earlier version, which records none."""
+        earlier = {name for name, peer in self._peers.items() if peer.heard and peer.claim is None}
+        return all(name in self.manifest.confirmed or name in earlier for name in self._others)
 
     # -- events
 
@@ -184,7 +210,7 @@ class Vetting:
         # The directory of an earlier version is not vetted. It is the suspect if this node has been in agreement with
         # a majority since it started, which applying an entry proves.
         if peer.claim is not None or self._groups[shard].applied == self._applied_at_start[shard]:
-            raise WrongDirectory(f"{self._directory} and the directory of {name} have forked: {reason}. {REFILL}")
+            raise WrongDirectory(f"{self._directory} and the directory of {name} have forked: {reason}. {self._remedy}")
         self._conflict(name, reason, counts_against_us=True)
         self.review()
 
@@ -206,6 +232,10 @@ class Vetting:
         self._stop_if_outvoted()
         for name in accepted:
             self._record(name)
+        self.is_suspended = self.is_suspended and not self._is_known_to_all()
+        if self._accepts_loss and all(group.log.durable > 1 for group in self._groups.values()):
+            self._override.unlink(missing_ok=True)  # it must not apply to a later mistake
+            self._accepts_loss = False
         self._present()
         for name in accepted:
             self._links.unblock(name)
@@ -224,7 +254,7 @@ class Vetting:
             restored_from=stored.restored_from,
             contents=stored.restored_from if stored.restoring else peer.contents,
             applied=peer.applied,
-            is_empty=all(group.log.last_index == 1 for group in self._groups.values()),
+            is_empty=self._is_empty(),
             is_replacement=stored.replaces and name not in stored.confirmed,
             your_run=stored.seen.get(name),
             # After a restore the journal remembers the peers of the node that it was copied from.
@@ -245,13 +275,18 @@ class Vetting:
             return False
         if theirs is None:
             return True
+        if self.is_suspended and theirs.your_run is not None and theirs.your_run.directory != mine.directory:
+            raise WrongDirectory(
+                f"{self._directory} is empty, but node {name} remembers another directory of this node. Check that"
+                f" the disk is mounted and that `dir` is correct. {self._remedy}"
+            )
         if not theirs.takes_part or mine.state is theirs.state is State.JOINING:
             return False
         if reason := claims.fork(mine, theirs):
             self._conflict(name, reason, counts_against_us=True)
         elif reason := claims.outdated(mine, theirs):
             if theirs.your_run is not None and theirs.your_run.directory == mine.directory:
-                raise WrongDirectory(f"{self._directory} {reason}, according to node {name}. {REFILL}")
+                raise WrongDirectory(f"{self._directory} {reason}, according to node {name}. {self._remedy}")
             # The peer has never seen this directory, so it may be the one that is in the wrong cluster.
             self._conflict(name, f"this node's directory {reason}", counts_against_us=True)
         elif reason := claims.outdated(theirs, mine):
@@ -261,7 +296,7 @@ class Vetting:
     def _conflict(self, name: str, reason: str, *, counts_against_us: bool) -> None:
         peer = self._peers[name]
         peer.conflict, peer.counts_against_us = reason, counts_against_us
-        remedy = "start the node that has the wrong directory with its own, or with an empty one"
+        remedy = "start the node that has the wrong directory with its own, current one"
         log.error("peer_history_differs", peer=name, reason=reason, remedy=remedy)
         self._links.block(name)
 
@@ -272,7 +307,7 @@ class Vetting:
         if 2 * agreeing > len(self._others) + 1:
             raise WrongDirectory(
                 f"{self._directory} has a different history than the directories of {', '.join(sorted(forked))}:"
-                f" {forked[min(forked)].conflict}. {REFILL}"
+                f" {forked[min(forked)].conflict}. {self._remedy}"
             )
 
     # -- the manifest
@@ -342,12 +377,20 @@ class Vetting:
         heard = {name: peer for name, peer in self._peers.items() if peer.heard}
         for name, peer in heard.items():
             if peer.claim is None or peer.claim.contents != peer.contents:
-                differs = "runs an earlier version" if peer.claim is None else "does not have the same copy"
-                raise WrongDirectory(f"{self._origin()}, and {name} {differs}. {manifest.remedy_for(self.manifest)}")
+                raise WrongDirectory(f"{self._origin()}, and {name} {self._explain_mismatch(peer.claim)}")
         if len(heard) == len(self._others):
             contents = heard[self._others[0]].contents
             own = manifest.assigned(self.manifest, self._topology, self._node)
             self._store(replace(own, restored_from=contents, restoring=True))
+
+    def _explain_mismatch(self, theirs: Claim | None) -> str:
+        """Says how a peer differs from this copy, and gives the remedy."""
+        if theirs is None:
+            return f"runs an earlier version. {self._remedy}"
+        if theirs.is_empty and len(self.manifest.members) > 1:
+            recipe = manifest.restore_recipe(self.manifest)
+            return f"has an empty directory. Its data is unchanged; keep it, as it may be the only copy. {recipe}"
+        return f"does not have the same copy. {self._remedy}"
 
     def _review_restore(self) -> None:
         contents = self.manifest.restored_from
@@ -359,7 +402,7 @@ class Vetting:
             self._begin_run(replace(restored, runs={}, seen={}, confirmed={}))
             log.info("directory_restored", dir=str(self._directory))
         elif len(theirs) == len(self._others) and any(claim.contents != contents for claim in theirs):
-            raise WrongDirectory(f"{self._origin()}, but the other nodes do not have the same copy. {REFILL}")
+            raise WrongDirectory(f"{self._origin()}, but the other nodes do not have the same copy. {self._remedy}")
 
 
 def _are_compatible(one: Claim, other: Claim) -> bool:

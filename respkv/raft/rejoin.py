@@ -57,6 +57,13 @@ log = structlog.get_logger()
 ASK_EVERY_S = 0.1
 WARN_EVERY_S = 10.0
 _STATUS_FIELD = "standing"  # the name of the voter status in log events
+_NO_LEADER = {
+    "reason": "the shard has no leader to refill this replica; electing one takes a majority of replicas with data",
+    "remedy": (
+        "bring back the missing directories; if they are lost and every node holds every shard, stop all nodes and copy"
+        " a surviving directory or a backup to every node (docs/operations.md, 'Lost directories')"
+    ),
+}
 
 
 class VoterRecovery:
@@ -117,7 +124,9 @@ class VoterRecovery:
         if now - self._warned_at >= WARN_EVERY_S:
             self._warned_at = now
             silent = [peer for peer in self._others if peer not in self._terms]
-            fields = {_STATUS_FIELD: self.voter_status.name.lower(), "silent": silent}
+            fields: dict[str, object] = {_STATUS_FIELD: self.voter_status.name.lower(), "silent": silent}
+            if not silent and self._group.leader_id is None:
+                fields |= _NO_LEADER
             log.warning("replica_waiting", shard=self._group.shard, **fields)
 
     def introduce(self, peer: str) -> None:
