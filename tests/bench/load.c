@@ -2,17 +2,17 @@
  * load: a load generator for servers that speak the Redis protocol.
  *
  * One thread, one epoll set, a fixed number of connections. Each connection repeats: write one batch of `pipeline`
- * commands (and one WAIT behind them when --wait-replicas is given), read every reply of the batch, note how long the
- * batch took. Latencies are therefore per batch. The rate counts commands, never the WAITs.
+ * commands (and one WAIT after them when --wait-replicas is given), read every reply of the batch, record how long
+ * the batch took. Latencies are therefore per batch. Throughput counts commands, never the WAITs.
  *
- * The command is what follows the options, a word each, as in `load --port 6379 --seconds 1 SET %k %v`. Within a word
+ * The command follows the options, as in `load --port 6379 --seconds 1 SET %k %v`. Within an argument
  *     %k  is a random key below --keyspace,
- *     %n  is the next key, counted up from --first, so that no two are alike,
- *     %v  is a value: --value-bytes random letters, the same all the time.
+ *     %n  is the next key, counted up from --first, so that each is unique,
+ *     %v  is a value: --value-bytes random letters, constant during the run.
  * Keys are "key:" and twelve digits, as redis-benchmark writes them.
  *
- * Prints one JSON object. Exits with 1 and a line on stderr when the server refuses, hangs up, breaks the protocol or
- * stays silent for --stall-ms. Error replies are counted, not fatal; so are those that found nothing: nil and 0.
+ * Prints one JSON object. Exits with 1 and a line on stderr when the server refuses or closes a connection, violates
+ * the protocol or stays silent for --stall-ms. Error replies and misses (nil and 0) are counted and are not fatal.
  *
  * It does not reconnect or follow MOVED, and speaks RESP2 only.
  */
@@ -37,7 +37,7 @@
 
 enum { KEY_BYTES = 16, KEY_DIGITS = 12, LINE_BYTES = 256, READ_BYTES = 1 << 16, EVENTS_PER_POLL = 256 };
 
-/* ---- what the command line says ---- */
+/* ---- options ---- */
 
 static struct {
     const char *host;
@@ -52,7 +52,7 @@ static struct {
     .value_bytes = 64, .stall_ms = 10000, .seed = 1,
 };
 
-/* ---- one connection: the batch on its way, and where the reply parser stands ---- */
+/* ---- one connection: the batch in flight and the state of the reply parser ---- */
 
 struct connection {
     int fd;
@@ -67,11 +67,11 @@ struct connection {
     long bulk_due; /* bytes of a bulk string's body, with its CRLF, still to skip */
 };
 
-/* ---- what the run counts ---- */
+/* ---- statistics ---- */
 
 static struct {
     long sent, done, errors, misses, short_waits;
-    int active; /* connections with a batch on its way */
+    int active; /* connections with a batch in flight */
     char first_error[LINE_BYTES];
     float *batch_ms;
     long batches, batches_room;
@@ -140,7 +140,7 @@ static uint64_t next_random(void)
 
 /* ---- commands ---- */
 
-/* Writes a word of the template with its marks replaced, and notes where keys are; returns its size. */
+/* Writes one template argument with its placeholders expanded and records the key offsets; returns its size. */
 static size_t render_word(char *out, size_t at, const char *word, const char *value)
 {
     size_t began = at;
@@ -176,7 +176,7 @@ static void prepare_command(char **words, int count)
     command.keys = allocate(NULL, (marks + 1) * sizeof *command.keys);
     command.size = (size_t)sprintf(command.bytes, "*%d\r\n", count);
     for (int i = 0; i < count; i++) {
-        /* Rendered once for its size and once in its place. */
+        /* Rendered twice: to measure its size, and into the buffer. */
         int keys_before = command.key_count;
         size_t size = render_word(command.bytes, command.size, words[i], value);
         command.key_count = keys_before;
@@ -218,7 +218,7 @@ static void poll_for(struct connection *c, int operation, bool write_too)
     c->polls_for_write = write_too;
 }
 
-/* Writes what the socket takes now; the rest when epoll says that there is room. */
+/* Writes as much as the socket accepts now, and the rest when epoll reports it writable. */
 static void flush_batch(struct connection *c)
 {
     while (c->out_sent < c->out_bytes) {
@@ -236,7 +236,7 @@ static void flush_batch(struct connection *c)
         poll_for(c, EPOLL_CTL_MOD, unsent);
 }
 
-/* The size of the next batch; 0 once the run has sent all that it should. */
+/* The size of the next batch; 0 once the run has sent all its commands. */
 static int next_batch_commands(double now)
 {
     if (opt.seconds > 0 && now >= deadline)
@@ -347,7 +347,7 @@ static void parse_replies(struct connection *c, const char *bytes, long size)
             c->line_bytes = 0;
             take_line(c, c->line);
         } else if (byte != '\r' && c->line_bytes < LINE_BYTES - 1) {
-            c->line[c->line_bytes++] = byte; /* an error text longer than this is cut */
+            c->line[c->line_bytes++] = byte; /* an error text longer than this is truncated */
         }
     }
 }
@@ -461,7 +461,7 @@ static void parse_options(int argc, char **argv)
         case 'w': opt.wait_replicas = atoi(optarg); break;
         case 'S': opt.stall_ms = atoi(optarg); break;
         case 's': opt.seed = strtoull(optarg, NULL, 10); break;
-        default: exit(1); /* getopt has said why */
+        default: exit(1); /* getopt has printed the error */
         }
     }
     if (optind == argc)

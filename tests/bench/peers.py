@@ -27,9 +27,7 @@ STEADY_S = 4.5
 
 @dataclass(frozen=True)
 class Target:
-    """A running system: its address, processes and properties, and `complaints`, which is checked again after the
-    load.
-    """
+    """A running system: its address, processes and properties. `complaints` is rechecked after the load."""
 
     port: int
     processes: list[int]

@@ -198,14 +198,14 @@ def test_almost_10000_idle_clients_use_little_memory_and_delay_no_other_client(s
         before = single.memory_bytes()
         for _ in range(count):
             stack.enter_context(closing(single.connect()))
-        wait_until(lambda: client.info("clients")["connected_clients"] >= count, "all are connected")
+        wait_until(lambda: client.info("clients")["connected_clients"] >= count, "all clients are connected")
         assert (single.memory_bytes() - before) / count < 10_000
         cpu_before_s = cpu_seconds([single.pid])
         for number in range(100):
             client.set("key", number)
         assert cpu_seconds([single.pid]) - cpu_before_s < 5  # unlike elapsed time, this does not grow with the load
     with single.client() as client:
-        wait_until(lambda: client.info("clients")["connected_clients"] < 10, "all are gone")
+        wait_until(lambda: client.info("clients")["connected_clients"] < 10, "all clients are disconnected")
 
 
 @pytest.mark.parametrize(
@@ -247,7 +247,7 @@ def test_a_client_over_its_output_limit_is_closed_and_logged(single: NodeProcess
         with single.connect() as raw:
             raw.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65536)
             raw.sendall(b"GET key\r\n" * 50)
-            wait_until(lambda: "client_output_limit" in single.log(), "it is logged")
+            wait_until(lambda: "client_output_limit" in single.log(), "the event is logged")
             received = 0
             with suppress(ConnectionError):
                 while part := raw.recv(1 << 20):
@@ -335,8 +335,11 @@ def test_disconnects_in_the_middle_of_a_command_leak_nothing(single: NodeProcess
             raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")  # closes with RST
             raw.sendall(b"INCR vanish\r\n" * 50 + b"*3\r\n$3\r\nSET\r\n$1000000\r\nx")
     with single.client() as client:
-        wait_until(lambda: client.info("clients")["connected_clients"] < 10, "all are gone")
-        wait_until(lambda: all(shard["pending_bytes"] == "0" for shard in single.shards().values()), "all is done")
+        wait_until(lambda: client.info("clients")["connected_clients"] < 10, "all clients are disconnected")
+        wait_until(
+            lambda: all(shard["pending_bytes"] == "0" for shard in single.shards().values()),
+            "all commands are executed",
+        )
         assert int(client.get("vanish") or 0) <= 5000
 
 
@@ -406,7 +409,7 @@ def test_a_full_disk_refuses_writes_and_serves_reads(cluster: TestCluster) -> No
     with node.client() as client, other.client() as elsewhere:
         client.set(led_here, "before")
         with setting(node, "disk-headroom-bytes", 1 << 49, 256 << 20):
-            wait_until(lambda: node.info()["writes_refused"] == "1", "the node sees it")
+            wait_until(lambda: node.info()["writes_refused"] == "1", "the node detects the full disk")
             for command in (f"SET {led_here} x", f"INCR {led_here}", f"DEL {led_here}", "FLUSHALL", "MSET a 1 b 2 c 3"):
                 assert until_closed(node.port, command.encode() + b"\r\n").startswith(b"-MISCONF "), command
             reply = until_closed(other.port, f"SET {led_here} x\r\n".encode())
@@ -414,7 +417,7 @@ def test_a_full_disk_refuses_writes_and_serves_reads(cluster: TestCluster) -> No
             assert b"not applied" in reply
             assert client.get(led_here) == elsewhere.get(led_here) == b"before"
             assert client.mget(keys)
-        wait_until(lambda: node.info()["writes_refused"] == "0", "the node sees that there is room")
+        wait_until(lambda: node.info()["writes_refused"] == "0", "the node detects the free space")
         assert client.set(led_here, "after")
         assert elsewhere.get(led_here) == b"after"
 
@@ -446,7 +449,7 @@ def test_a_peer_with_a_wrong_secret_is_refused(cluster: TestCluster) -> None:
             assert raw.recv(1000) == b""
         except ConnectionResetError:
             pass
-    wait_until(lambda: "wrong cluster secret" in node.log(), "it is logged")
+    wait_until(lambda: "wrong cluster secret" in node.log(), "the event is logged")
     assert node.info()["peers_connected"] == "2"
 
 

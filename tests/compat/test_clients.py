@@ -233,7 +233,7 @@ def test_expiry_is_consistent_across_nodes(cluster: TestCluster) -> None:
     _, expires_at_ms = clients[0].pipeline().set("key", "x", px=500).pexpiretime("key").execute()
     for client in clients:
         wait_until(lambda client=client: client.get("key") is None, "the key has expired")
-        wait_until(lambda client=client: client.exists("late") == 0, "the other one, too")
+        wait_until(lambda client=client: client.exists("late") == 0, "the other key has expired")
     assert time.time() * 1000 >= expires_at_ms
     for client in clients:
         assert (client.ttl("key"), client.dbsize(), client.keys(), client.randomkey()) == (-2, 0, [], None)

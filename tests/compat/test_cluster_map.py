@@ -64,7 +64,7 @@ def original(tmp_path_factory: pytest.TempPathFactory, authority: Path) -> Itera
             replica(f"CLUSTER MEET {HOST} {ports[0].tls} {ports[0].tls + 10_000}")
             known = bytes(master("CLUSTER MYID"))  # type: ignore[call-overload]
             wait_until(lambda: replica([b"CLUSTER", b"REPLICATE", known]) == b"OK", "the replica knows its master")
-            wait_until(lambda: len(first_row(master)) == 4, "the replica has what its master has")
+            wait_until(lambda: len(first_row(master)) == 4, "the replica has caught up")
             wait_until(lambda: b"one.test" in bytes(replica("CLUSTER NODES")), "the name is known")  # type: ignore[call-overload]
         yield ports[0], ports[1]
 

@@ -158,13 +158,13 @@ def test_cached_values_are_not_fetched_again(cluster: TestCluster, caches: list[
     with node.client() as client:
         client.set("key", "value")
         assert cache.get("key") == b"value"
-        wait_until(lambda: cache.get("key") == b"value" and cache.get_cache().size == 1, "it is cached")  # type: ignore[union-attr]
+        wait_until(lambda: cache.get("key") == b"value" and cache.get_cache().size == 1, "the value is cached")  # type: ignore[union-attr]
         before = client.info("commandstats").get("cmdstat_get", {}).get("calls", 0)
         for _ in range(100):
             assert cache.get("key") == b"value"
         assert client.info("commandstats").get("cmdstat_get", {}).get("calls", 0) - before < 10
         client.flushall()
-        wait_until(lambda: cache.get("key") is None, "the flush was told")
+        wait_until(lambda: cache.get("key") is None, "the flush invalidation has arrived")
 
 
 def test_no_client_cache_stays_stale_across_leader_changes(tmp_path: Path) -> None:

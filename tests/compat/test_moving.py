@@ -184,10 +184,10 @@ def test_writes_during_the_import_are_replicated(
     writer.start()
     try:
         process = respkv_command("import", f"redis://127.0.0.1:{redis_port}", "--url", server.url)
-        wait_until(lambda: int(ours.get("counter") or 0) > 500, "writes that follow")
+        wait_until(lambda: int(ours.get("counter") or 0) > 500, "later writes are replicated")
         theirs.client_kill_filter(_type="replica")  # breaks the link; the import resumes at its offset
         seen = int(ours.get("counter") or 0)
-        wait_until(lambda: int(ours.get("counter") or 0) > seen + 500, "writes behind the broken link")
+        wait_until(lambda: int(ours.get("counter") or 0) > seen + 500, "writes after the link broke are replicated")
     finally:
         is_over.set()
         writer.join()

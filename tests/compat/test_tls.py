@@ -110,7 +110,9 @@ def test_missing_or_untrusted_client_certificates_are_rejected_unless_optional(
         with pytest.raises((redis.ConnectionError, ssl.SSLError)):
             secure(node, authority, stranger.issue("client")).ping()
         node.call("CONFIG", "SET", "tls-auth-clients", "no")
-        wait_until(lambda: secure(node, authority, stranger.issue("client")).ping(), "nothing is checked")
+        wait_until(
+            lambda: secure(node, authority, stranger.issue("client")).ping(), "client certificates are not verified"
+        )
     finally:
         node.call("CONFIG", "SET", "tls-auth-clients", "yes")
 

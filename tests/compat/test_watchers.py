@@ -80,7 +80,7 @@ def test_the_prometheus_exporter_scrapes_every_node(cluster: TestCluster) -> Non
         client.set("expires", "x", ex=100)
     for node in cluster.nodes:
         with exporter(node.port, "-check-keys", "key:1*") as address:
-            wait_until(lambda at=address: scraped(at)['redis_db_keys{db="db0"}'] == 21, "what was written")
+            wait_until(lambda at=address: scraped(at)['redis_db_keys{db="db0"}'] == 21, "the written data is reported")
             found = scraped(address)
         assert found["redis_up"] == 1
         assert not any(value for name, value in found.items() if name.startswith("redis_exporter_last_scrape_error"))

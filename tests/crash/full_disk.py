@@ -118,7 +118,7 @@ def clients_make_room(cluster: TestCluster, disks: list[Disk]) -> None:
     for disk in disks:
         disk.fill(leave=RESERVE_MB + 3 << 20)
     with cluster.nodes[1].client() as client:
-        wait_until(lambda: refuses(client, "RENAME absent {absent}:2"), "what writes data again is refused")
+        wait_until(lambda: refuses(client, "RENAME absent {absent}:2"), "writes that add data are rejected")
         assert client.expire("k0", 1000)
         assert client.getdel(f"k{count - 1}") == VALUE
         count -= 1
@@ -130,7 +130,7 @@ def clients_make_room(cluster: TestCluster, disks: list[Disk]) -> None:
         keys = [f"k{number}" for number in range(1, count, 2)]
         assert client.delete(*keys[::2]) == len(keys[::2])
     for node in cluster.nodes:
-        wait_until(lambda node=node: has_room(node), "what was deleted gives back its room")
+        wait_until(lambda node=node: has_room(node), "the space of deleted data is reclaimed")
         assert writes_again(node)
     with cluster.nodes[2].client() as client:
         assert client.mget(keys[1::2]) == [VALUE] * len(keys[1::2])
@@ -142,9 +142,7 @@ def clients_make_room(cluster: TestCluster, disks: list[Disk]) -> None:
 
 
 def a_large_collection_makes_room(cluster: TestCluster) -> None:
-    """Deleting a large collection needs writes to remove its parts, which must succeed while clients cannot add
-    data.
-    """
+    """Removing the parts of a large collection takes writes, which must succeed while clients cannot add data."""
     count = 0
     with cluster.nodes[0].client() as client, cluster.nodes[1].client() as other:
         with suppress(redis.ResponseError):
@@ -155,7 +153,7 @@ def a_large_collection_makes_room(cluster: TestCluster) -> None:
         assert other.hget("large", f"field:{count - 1}") == VALUE[:1000]
         assert other.delete("large") == 1
     for node in cluster.nodes:
-        wait_until(lambda node=node: has_room(node) and writes_again(node), "what was deleted gives back its room")
+        wait_until(lambda node=node: has_room(node) and writes_again(node), "the space of deleted data is reclaimed")
     cluster.assert_replicas_equal()
     print(f"clients: made room by deleting a hash of {count} fields")
 
@@ -171,7 +169,7 @@ def all_nodes_run_out_of_room(cluster: TestCluster, disks: list[Disk]) -> None:
     for disk in disks:
         disk.resize(LARGE_MB)
     for node in cluster.nodes:
-        wait_until(lambda node=node: writes_again(node), "writes go on")
+        wait_until(lambda node=node: writes_again(node), "writes resume")
     cluster.assert_replicas_equal()
     print(f"all nodes: refused after {count} writes, reads went on, so did writes with more room")
 
@@ -226,8 +224,8 @@ def a_client_at_full_speed(directory: Path) -> None:
             assert node.call("DBSIZE") == count
             assert node.call("GET", f"k{count - 1}") == 4 * VALUE
         disk.empty()
-        wait_until(lambda: not has_room(node) and node.call("FLUSHALL") == b"OK", "FLUSHALL is taken")
-        wait_until(lambda: has_room(node) and writes_again(node), "it gives back the room")
+        wait_until(lambda: not has_room(node) and node.call("FLUSHALL") == b"OK", "FLUSHALL is accepted")
+        wait_until(lambda: has_room(node) and writes_again(node), "the space is reclaimed")
     finally:
         for node in cluster.running:
             node.kill()
@@ -246,7 +244,7 @@ def a_headroom_smaller_than_a_journal_segment(directory: Path) -> None:
         node.start()
         cluster.wait_ready()
         assert node.call("DEL", *(f"k{number}" for number in range(count))) == count
-        wait_until(lambda: has_room(node) and writes_again(node), "the deleted keys give back their space")
+        wait_until(lambda: has_room(node) and writes_again(node), "the space of the deleted keys is reclaimed")
     finally:
         for node in cluster.running:
             node.kill()

@@ -1,9 +1,9 @@
 /* Disk errors and wall-clock jumps for one process, switched on and off from outside while it runs.
  *
  * Preloaded (LD_PRELOAD) into a node; CRASH_FAULTS names the file of `struct faults` that both sides map. A call fails
- * when its error number is set, its path contains `match`, and `skip` earlier ones have been let through. What fails is
- * never carried out. `clock_ms` shifts CLOCK_REALTIME alone, as when somebody sets the time of day; all clocks are
- * `stood_ms` late, as those of a virtual machine that stood still for so long.
+ * when its error number is set, its path contains `match`, and `skip` earlier calls have succeeded. A failed call has
+ * no effect. `clock_ms` shifts only CLOCK_REALTIME, as setting the system time does. All clocks lag by
+ * `stood_ms`, like those of a virtual machine that was paused for that long.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>

@@ -102,7 +102,7 @@ def failover(directory: Path, kills: int) -> tuple[list[float], list[str]]:
                 killed = time.monotonic()
                 victim.kill()
                 time.sleep(AFTER_KILL_S)
-                wait_until(lambda: all(p.answers[-1][0] > killed for p in probes), "all are answered again")  # noqa: B023
+                wait_until(lambda: all(p.answers[-1][0] > killed for p in probes), "all probes are answered again")  # noqa: B023
             samples += [probe.longest_gap_ms(killed, killed + AFTER_KILL_S) for probe in probes]
             errors += [text for probe in probes for _, text in probe.errors]
             victim.start()
@@ -168,7 +168,7 @@ def catch_up(directory: Path, gib: float) -> Iterator[str]:
             started = time.monotonic()
             missing.start()
             wait_until(missing.answers, "it answers", 60)
-            wait_until(lambda: _has_caught_up(cluster, missing), "it has caught up", 300)
+            wait_until(lambda: _has_caught_up(cluster, missing), "the node has caught up", 300)
             caught_up = time.monotonic()
             time.sleep(SPAN_S)
             settled = time.monotonic()

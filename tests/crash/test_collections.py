@@ -133,7 +133,9 @@ def written(windows: list[Window]) -> Iterator[None]:
 def go_on(windows: list[Window], steps: int = 5) -> None:
     """Waits until each window has advanced by `steps`."""
     wanted = {window: window.steps + steps for window in windows}
-    wait_until(lambda: all(each.steps >= steps or each.error for each, steps in wanted.items()), "they are written")
+    wait_until(
+        lambda: all(each.steps >= steps or each.error for each, steps in wanted.items()), "the collections are written"
+    )
 
 
 def check(cluster: TestCluster, windows: list[Window]) -> None:
@@ -187,9 +189,9 @@ def test_large_collections_survive_crashes_lag_and_corruption(cluster: TestClust
         assert victim.stop() == 0
         miss_much(cluster, victim, windows)
         victim.start()
-        wait_until(lambda: "snapshot_installed" in victim.log(), "it gets a snapshot")
+        wait_until(lambda: "snapshot_installed" in victim.log(), "the node receives a snapshot")
         cluster.wait_ready()
-        wait_until(lambda: sealed_files(victim, 0), "there is a data file to be damaged")
+        wait_until(lambda: sealed_files(victim, 0), "there is a data file to corrupt")
         assert victim.stop() == 0
         file = sealed_files(victim, 0)[-1]
         flip(file, file.stat().st_size // 2)
@@ -201,14 +203,14 @@ def test_large_collections_survive_crashes_lag_and_corruption(cluster: TestClust
         assert file.name in found.stdout
         file.with_suffix(".hint").unlink()
         victim.start()
-        wait_until(lambda: "replica_repaired" in victim.log(), "it is repaired")
-        wait_until(lambda: is_repaired(victim), "it has a vote again")
+        wait_until(lambda: "replica_repaired" in victim.log(), "the node is repaired")
+        wait_until(lambda: is_repaired(victim), "the node is a voter again")
     check(cluster, windows)
     cluster.kill_all()
     cluster.start()
     check(cluster, windows)
     wait_until(
-        lambda: all(keys_bytes(node) < (kept + full) / 2 for node in cluster.nodes), "the deleted one is removed"
+        lambda: all(keys_bytes(node) < (kept + full) / 2 for node in cluster.nodes), "the deleted collection is removed"
     )
 
 

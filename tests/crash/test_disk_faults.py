@@ -119,7 +119,7 @@ def test_a_disk_failure_at_startup_prevents_the_start_until_the_disk_recovers(fa
         victim.kill()
         arm(faulty.injectors[victim.name])
         victim.start()
-        wait_until(lambda: not victim.running, "it gives up")
+        wait_until(lambda: not victim.running, "the node exits")
         assert victim.process is not None
         assert victim.process.returncode == 1
         faulty.injectors[victim.name].heal_disk()
@@ -146,9 +146,9 @@ def test_read_errors_are_treated_as_corruption_and_repaired(faulty: Faulty, at_t
     with cluster.nodes[(cluster.nodes.index(victim) + at_the_start) % 3].client() as client:
         for key, value in values.items():
             assert client.get(key) == value
-    wait_until(lambda: injector.hits > hits, "the disk is asked")
+    wait_until(lambda: injector.hits > hits, "the injected fault is hit")
     injector.heal_disk()
-    wait_until(lambda: "replica_repaired" in victim.log()[log_bytes:], "it is repaired")
+    wait_until(lambda: "replica_repaired" in victim.log()[log_bytes:], "the node is repaired")
     assert "cannot be read" in victim.log()[log_bytes:]
     cluster.wait_ready()
     with victim.client() as client:
@@ -183,7 +183,7 @@ def test_low_disk_space_rejects_writes_as_not_applied_and_serves_reads(faulty: F
                 refusal = _refusal(writer, key, "never")
                 assert re.fullmatch(r"MISCONF .* the command was not applied", refusal)
                 assert writer.get(key) == b"before"
-        wait_until(lambda: not _refusal(client, key, "after"), "writes go on")
+        wait_until(lambda: not _refusal(client, key, "after"), "writes resume")
         assert other.get(key) == b"after"
     cluster.assert_replicas_equal()
 
@@ -243,7 +243,7 @@ def test_both_injectors_can_shift_the_clock_and_fail_the_disk(
         assert abs(unix_ms(faulty.cluster, 0) - unix_ms(faulty.cluster, 1) - HOUR_MS) < HOUR_MS / 10
         injector.fail_syncs("journal", skip=3)
         with faulty.cluster.nodes[1].client() as client:
-            wait_until(lambda: client.incr("x") and not node.running, "it stops for its disk")
+            wait_until(lambda: client.incr("x") and not node.running, "the node stops because its disk failed")
         assert injector.hits >= 1
         assert "Input/output error" in node.log()
 

@@ -1,6 +1,4 @@
-"""When nodes are killed, stopped or partitioned, clients wait, and no write is lost once acknowledged or applied
-twice.
-"""
+"""Kills, stops and partitions nodes under writes. No acknowledged write may be lost, and none applied twice."""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ def test_an_import_continues_when_its_target_node_is_killed(tmp_path: Path, node
         process = subprocess.Popen([*command, "import", source, "--url", target], cwd=ROOT, stdout=subprocess.PIPE)
         try:
             first = cluster.nodes[0]
-            wait_until(lambda: first.client().dbsize() > 2000, "keys that have come")
+            wait_until(lambda: first.client().dbsize() > 2000, "some keys are imported")
             first.kill()  # during the copy
             if nodes == 1:
                 first.start()
@@ -75,7 +75,7 @@ def follow(port: int, url: str) -> subprocess.Popen[str]:
 
 
 def wait_for(client: redis.Redis, count: bytes | None) -> None:
-    wait_until(lambda: client.get("counter") == count, "writes that follow")
+    wait_until(lambda: client.get("counter") == count, "later writes are replicated")
 
 
 def test_an_import_continues_when_the_source_restarts(tmp_path: Path) -> None:

@@ -84,9 +84,9 @@ def test_leaders_follow_the_clients_and_return(tmp_path: Path) -> None:
         ports = [cluster[name].port for name in ("n1", "n2", "n3")]
         counting = Counting()
         with counting.going(ports[1:2]):
-            wait_until(lambda: leaders(cluster) == {"n2"}, "all leaders are where all clients are")
+            wait_until(lambda: leaders(cluster) == {"n2"}, "all leaders are on the clients' node")
         with counting.going(ports):
-            wait_until(lambda: leaders(cluster) == spread, "leaders are where they were")
+            wait_until(lambda: leaders(cluster) == spread, "the leaders have moved back")
         assert counting.errors == []
         n3 = cluster["n3"]
         assert {key: int(n3.call("GET", key)) for key in counting.sums} == counting.sums
@@ -117,5 +117,5 @@ def test_leaders_do_not_move_when_follow_clients_is_off(tmp_path: Path) -> None:
             assert leaders(cluster) == spread
             for name in spread:
                 assert cluster[name].call("CONFIG", "SET", "cluster-follow-clients", "yes") == b"OK"
-            wait_until(lambda: leaders(cluster) == {"n2"}, "all leaders are where all clients are")
+            wait_until(lambda: leaders(cluster) == {"n2"}, "all leaders are on the clients' node")
         assert counting.errors == []

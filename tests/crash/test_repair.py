@@ -151,10 +151,10 @@ def plant_damage(cluster: TestCluster, victim: NodeProcess, name: str) -> str:
 
 
 def assert_repairs_itself(cluster: TestCluster, victim: NodeProcess, log_bytes: int, pid: int) -> None:
-    wait_until(lambda: "replica_repaired" in victim.log()[log_bytes:], "it is repaired")
+    wait_until(lambda: "replica_repaired" in victim.log()[log_bytes:], "the node is repaired")
     assert victim.pid == pid
     assert victim.running
-    wait_until(lambda: is_repaired(victim), "it is a member again")
+    wait_until(lambda: is_repaired(victim), "the node is a member again")
     assert int(victim.shards()[1]["repairs"]) > 0
     cluster.assert_replicas_equal()
 
@@ -240,6 +240,6 @@ def test_a_leader_does_not_propagate_corruption_to_a_wiped_node(cluster: TestClu
     time.sleep(5)  # files verified for an earlier snapshot are verified again after this time
     empty.start()
     assert_repairs_itself(cluster, leader, log_bytes, pid)
-    wait_until(lambda: is_repaired(empty), "the empty node is refilled", 90)
+    wait_until(lambda: is_repaired(empty), "the empty node is repaired", 90)
     assert "damaged" not in str(ask(empty, "DEBUG", "DIGEST"))
     assert ask(leader, "GET", keys[20]) == VALUE

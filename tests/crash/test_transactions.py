@@ -102,7 +102,7 @@ def go_on(tellers: Sequence[Teller], acks: int = 5) -> None:
     wanted = [teller.acks + acks for teller in tellers]
     wait_until(
         lambda: all(teller.acks >= count or teller.fault for teller, count in zip(tellers, wanted, strict=True)),
-        "the clients go on",
+        "the clients make progress",
         40.0,
     )
 

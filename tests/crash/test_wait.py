@@ -63,7 +63,10 @@ def test_wait_covers_the_earlier_writes_of_its_pipeline(tmp_path: Path) -> None:
                 wire.send("WAIT 2 0")
                 wait_until(lambda: b"blocked_clients:1" in other.raw("INFO clients"), "the client waits")
                 wire.socket.close()
-                wait_until(lambda: b"blocked_clients:0" in other.raw("INFO clients"), "nobody waits for a client gone")
+                wait_until(
+                    lambda: b"blocked_clients:0" in other.raw("INFO clients"),
+                    "the disconnected client is not counted as blocked",
+                )
                 wait_until(lambda: other.raw("CLIENT LIST").count(b"id=") == 1, "the client is gone")
         finally:
             cluster["n3"].thaw()

@@ -71,9 +71,7 @@ class Trial:
         self._began = time.monotonic()
 
     def _make_clients(self, per_node: int, think_s: float) -> list[Client]:
-        """Creates unpipelined and pipelined clients on each node. Every third pipelined client uses the cluster
-        view.
-        """
+        """Creates unpipelined and pipelined clients. On every third node the latter use the cluster view."""
         made = []
         for number, node in enumerate(self.cluster.nodes):
             for place in range(per_node):
@@ -154,7 +152,11 @@ class Trial:
     def go_on(self, connections: Sequence[Connection] | None = None, replies: int = GO_ON_REPLIES) -> None:
         """Waits until every client, or each of `connections`, has received `replies` more replies."""
         wanted = [(one, one.replies + replies) for one in connections or self.connections]
-        wait_until(lambda: all(one.replies >= count or one.fault for one, count in wanted), "clients go on", WHOLE_S)
+        wait_until(
+            lambda: all(one.replies >= count or one.fault for one, count in wanted),
+            "the clients make progress",
+            WHOLE_S,
+        )
 
     def clients_of(self, nodes: Sequence[NodeProcess]) -> list[Client]:
         """Returns the clients that use the standalone view of one of these nodes."""

@@ -201,7 +201,7 @@ def go_on(writers: Sequence[Writer], acks: int = 30, timeout_s: float = 60.0) ->
     wanted = [writer.acks + acks for writer in writers]
     wait_until(
         lambda: all(writer.acks >= count or writer.fault for writer, count in zip(writers, wanted, strict=True)),
-        "the writers go on",
+        "the writers make progress",
         timeout_s,
     )
 

@@ -1,5 +1,5 @@
-// Ordinary jobs of Go clients: `./jobs NAME PORT`. Each connects as its library does and returns a step, which is done
-// over and over.
+// Typical workloads of Go clients: `./jobs NAME PORT`. Each connects in its library's usual way and returns a step
+// that is run repeatedly.
 package main
 
 import (

@@ -1,5 +1,5 @@
-// Ordinary jobs of JavaScript libraries: `node jobs.mjs NAME PORT`. Each function connects as its library does, starts
-// its workers, and returns a step, which is done over and over.
+// Typical workloads of JavaScript libraries: `node jobs.mjs NAME PORT`. Each function connects in its library's usual
+// way, starts its workers, and returns a step that is run repeatedly.
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { createServer } from "node:http";
@@ -7,7 +7,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 const WAIT_MS = 30_000;
 
-/** What a promise gives, or an error after `WAIT_MS`. */
+/** Resolves like the promise, or rejects after `WAIT_MS`. */
 const inTime = (promise) =>
   Promise.race([promise, sleep(WAIT_MS, undefined, { ref: false }).then(() => assert.fail("no answer in time"))]);
 
@@ -64,7 +64,7 @@ const jobs = {
     };
   },
 
-  /** `port`: of a cluster view. It learns the other nodes from that. */
+  /** Connects to the cluster view at `port`, from which the client discovers the other nodes. */
   async "ioredis-cluster"(port) {
     const { default: Redis } = await import("ioredis");
     const redis = new Redis.Cluster([{ host: "127.0.0.1", port }]).on("error", () => {});

@@ -1,6 +1,6 @@
 <?php
-// Ordinary jobs of PHP clients: `php jobs.php NAME PORT`. Each connects as its library does and returns a step, which is
-// done over and over.
+// Typical workloads of PHP clients: `php jobs.php NAME PORT`. Each connects in its library's usual way and returns a
+// step that is run repeatedly.
 declare(strict_types=1);
 
 function same(mixed $found, mixed $wanted): void

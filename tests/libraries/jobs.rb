@@ -1,5 +1,5 @@
-# Ordinary jobs of Ruby libraries: `ruby jobs.rb NAME PORT`. Each connects as its library does, starts its workers, and
-# returns a step, which is done over and over.
+# Typical workloads of Ruby libraries: `ruby jobs.rb NAME PORT`. Each connects in its library's usual way, starts its
+# workers, and returns a step that is run repeatedly.
 require "timeout"
 require "redis"
 

@@ -93,7 +93,7 @@ def go_on(libraries: Libraries) -> dict[str, dict[str, int]]:
         return {name: library.errors for name, library in libraries.items() if library.done < wanted[name]}
 
     try:
-        wait_until(lambda: not stuck(), "all libraries go on", GOES_ON_S)
+        wait_until(lambda: not stuck(), "all libraries make progress", GOES_ON_S)
     except AssertionError as error:
         error.add_note(str(stuck()))
         raise

@@ -1,6 +1,4 @@
-"""Properties of the RESP parser: chunk boundaries do not matter, garbage is harmless, and encoded replies
-round-trip.
-"""
+"""RESP parser properties: chunk boundaries do not matter, garbage is harmless, and encoded replies round-trip."""
 
 from itertools import pairwise
 from typing import Any

@@ -77,7 +77,7 @@ def fill(version: Version, node: NodeProcess, data: Path, *, lose_power: bool = 
     with node.client() as client:
         workload.begin(client)
         for kind in ("1.data", "0.hint"):
-            wait_until(lambda: list(data.glob(f"shard-*/*.{kind}")), "files are merged, and hinted")  # noqa: B023
+            wait_until(lambda: list(data.glob(f"shard-*/*.{kind}")), "files are merged and have hint files")  # noqa: B023
         if lose_power:
             node.freeze()
             for shard in data.glob("shard-*"):

@@ -114,9 +114,7 @@ TODAY = Program(ROOT)
 
 @contextmanager
 def single(data: Path, program: Program = TODAY, **options: str) -> Iterator[NodeProcess]:
-    """Runs a single node with its data in `data` and its other files next to it. Kills it at the end if still
-    running.
-    """
+    """Runs one node with its data in `data` and its other files next to it. Kills it at the end if needed."""
     (data.parent / "respkv.toml").write_text(f'dir = "{data.name}"\n')
     port = free_ports(1)
     node = NodeProcess(data.parent, "n1", port, SMALL_FILES | {"PORT": str(port)} | options)

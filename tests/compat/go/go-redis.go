@@ -1,5 +1,5 @@
-// go-redis and redisc doing their ordinary job. Arguments: the port of a standalone view, then the ports of all cluster
-// views. The go-redis of Debian 12 cannot read the slots of a cluster of Redis 7, so redisc is asked to.
+// A typical workload for go-redis and redisc. Arguments: the port of a standalone view, then the ports of all cluster
+// views. Debian 12's go-redis cannot parse the slot map of a Redis 7 cluster, so redisc covers cluster mode.
 package main
 
 import (
@@ -70,7 +70,7 @@ func standalone(port string) {
 	equal(len(found), 200)
 }
 
-// Clients that count up a key together by reading and writing it under WATCH: none of them is lost.
+// Concurrent clients increment one key by reading and writing it under WATCH. No update may be lost.
 func transactions(client *redis.Client) {
 	var all sync.WaitGroup
 	for n := 0; n < 5; n++ {
@@ -105,7 +105,7 @@ func messages(client *redis.Client) {
 	must(err)
 	defer subscriber.Close()
 	must(subscriber.PSubscribe("n*"))
-	for n := 0; n < 3; n++ { // the answers to the subscriptions, and to a PING
+	for n := 0; n < 3; n++ { // the replies to the subscriptions, and to a PING
 		if n == 2 {
 			must(subscriber.Ping("there"))
 		}
@@ -155,7 +155,7 @@ func cluster(ports []string) {
 		equal(count, 0)
 		must(connection.Close())
 	}
-	lost, err := redisc.RetryConn(client.Get(), 3, 100*time.Millisecond) // at some node: it follows to the right one
+	lost, err := redisc.RetryConn(client.Get(), 3, 100*time.Millisecond) // starts at any node and follows redirections
 	must(err)
 	defer lost.Close()
 	for n := 0; n < 30; n++ {

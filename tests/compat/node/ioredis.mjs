@@ -1,4 +1,4 @@
-// ioredis doing its ordinary job. Arguments: the port of a standalone view, then the ports of all cluster views.
+// A typical ioredis workload. Arguments: the port of a standalone view, then the ports of all cluster views.
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import Redis from "ioredis";

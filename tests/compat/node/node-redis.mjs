@@ -1,4 +1,4 @@
-// node-redis doing its ordinary job. Arguments: the port of a standalone view, then the ports of all cluster views.
+// A typical node-redis workload. Arguments: the port of a standalone view, then the ports of all cluster views.
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { createClient, createCluster } from "redis";

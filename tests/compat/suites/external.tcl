@@ -1,15 +1,15 @@
-# Runs the test files of a Redis checkout against a server that is already running, one file after another as the
-# program `tcl.py` next to this file asks for them. The current directory is a copy of the checkout's `tests`.
+# Runs the test files of a Redis checkout against a server that is already running, one file at a time as
+# requested by the runner, `tcl.py`. The current directory is a copy of the checkout's `tests`.
 #
-# Redis's own harness does the work, in its "external" mode. What is changed here, at run time, is how it reports:
-# a test that raises fails alone (Redis's --durable), what is unknown to the server between tests is passed over,
-# every command that a test sends is told, and a failed test leaves nothing behind that makes others fail.
+# Redis's own harness does the work, in its "external" mode. This file patches its reporting at run time:
+# an exception fails only its own test (Redis's --durable), unsupported setup commands between tests are ignored,
+# every command that a test sends is reported, and a failed test is cleaned up so that it does not fail others.
 #
 # With "own" as fourth argument, tests that Redis runs only on servers that it starts itself run too: for each
-# `start_server` the runner starts a fresh server with the settings that are asked for.
+# `start_server` the runner starts a fresh server with the requested settings.
 #
-# Arguments: the runner's port; the server's port and, behind commas, those of the other nodes of its cluster; the file
-# with the names of tests to leave out; "shared" or "own"; further options.
+# Arguments: the runner's port; the comma-separated ports of the server and of the other nodes of its cluster; a file
+# with the names of tests to skip; "shared" or "own"; further options.
 
 set other_nodes [lassign [split [lindex $argv 1] ,] port]
 set own_servers [expr {[lindex $argv 3] eq "own"}]
@@ -18,7 +18,7 @@ set argv [list --client [lindex $argv 0] --host 127.0.0.1 --port $port --skipfil
     --durable {*}$options]
 set argc [llength $argv]
 
-# Everything of the harness but its last statement, which begins to work.
+# Load the whole harness except its last statement, which would start the run.
 set channel [open tests/test_helper.tcl]
 set harness [read $channel]
 close $channel
@@ -38,7 +38,7 @@ proc send_data_packet {fd status data {elapsed 0}} {
     flush $fd
 }
 
-# --- which commands a test sends, which settings it changes, which clients it lets cache
+# --- tracking of a test's commands, setting changes and caching clients
 
 array set ::sent {}
 array set ::configured {}
@@ -60,7 +60,7 @@ proc ::redis::__dispatch__ {id method args} {
     if {$::cur_test ne {}} {
         tailcall ::redis::dispatch_of_redis $id $method {*}$args
     }
-    # Preparations between tests: Redis may know what this server does not, or let in who began before a password.
+    # Setup between tests may use unsupported features, or a connection opened before a password was set.
     set code [catch {uplevel 1 [list ::redis::dispatch_of_redis $id $method {*}$args]} result]
     if {$code == 1 && [regexp -nocase "unknown command|^NOAUTH" $result]} {
         send_data_packet $::test_server_fd passed-over "$method: $result"
@@ -81,7 +81,7 @@ proc tell_others {args} {
     set ::other_nodes $ports
 }
 
-# --- servers of a test's own
+# --- dedicated servers for a test
 
 if {$own_servers} {
     rename tags_acceptable tags_acceptable_of_redis
@@ -126,8 +126,8 @@ proc read_all {client} {
     }
 }
 
-# After a failed test its connection goes on, since the next may want its user and protocol; but not its transaction or
-# its script, nor what nobody has read, now or a moment later. What the test would have set back at its end is set back.
+# After a failed test the connection is kept, since the next test may need its user and protocol. Its transaction and
+# script are ended, unread and late replies are discarded, and the settings that it would have restored are restored.
 proc find_feet {} {
     r deferred 0
     r readraw 0
