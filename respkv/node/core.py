@@ -35,7 +35,7 @@ from respkv.server.auth import users
 from respkv.server.events import peer_messages
 from respkv.server.host import acks, endpoints
 from respkv.server.limits import eviction
-from respkv.server.limits.disk_space import Headroom
+from respkv.server.limits.disk_space import DiskSpaceMonitor
 from respkv.server.server import Server
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.pace import BatchPacer
@@ -131,7 +131,9 @@ class NodeCore:
         }
         environment.disk.sync_dir(config.dir)  # makes the journal's and the replicas' directory entries durable
         self.proposers = [self._proposer(shard) for shard in topology.shards]
-        self._headroom = Headroom(live, environment.disk, [replica.proposer for replica in self.replicas.values()])
+        self._headroom = DiskSpaceMonitor(
+            live, environment.disk, [replica.proposer for replica in self.replicas.values()]
+        )
         groups = {shard: replica.group for shard, replica in self.replicas.items()}
         self.journal_sync = JournalSync(live, self.journal, groups, environment.make_syncer)
         self.vetting = Vetting(

@@ -36,8 +36,8 @@ from respkv.node.listeners import ClientListeners
 from respkv.raft.journal import JournalInUse
 from respkv.raft.segment import JournalCorrupt
 from respkv.server.clients.connection import Connection
-from respkv.server.limits.fd_budget import SparingDisk
-from respkv.server.limits.maxclients import Places
+from respkv.server.limits.fd_budget import FdReserveDisk
+from respkv.server.limits.maxclients import ConnectionLimit
 from respkv.server.metrics.histogram import Histogram
 from respkv.shard.protocol.entry import FORMAT
 from respkv.shard.replica import shard_count
@@ -77,7 +77,7 @@ class Node:
         self.live.watch(lambda current: set_level(current.log_level))
         self.topology = Topology.from_config(config)
         self._loop = asyncio.get_running_loop()
-        self._disk = SparingDisk()
+        self._disk = FdReserveDisk()
         self._stopping = asyncio.Event()
         self._is_reachable = False  # peers or clients may have connected
         self._listeners = ClientListeners(self._loop, self.live, self._accept)
@@ -101,7 +101,7 @@ class Node:
         self._worker = Worker(self._loop, "upkeep")
         self.core = core = self._make_core(directory)
         server = core.server
-        self._connection_limit = Places(self.live, core.replicas.values())
+        self._connection_limit = ConnectionLimit(self.live, core.replicas.values())
         self._keep_running(self._sync_periodically())
         if config.metrics_port:
             from respkv.server.metrics import endpoint
@@ -114,7 +114,7 @@ class Node:
         _tune_garbage_collector()
         self._keep_running(self._tick())
         self._keep_running(self._maintain())
-        await server.shared_users.hear(len(self.topology.nodes) // 2, 2 * config.election_timeout_ms / 1000)
+        await server.shared_users.wait_for_peers(len(self.topology.nodes) // 2, 2 * config.election_timeout_ms / 1000)
         await self._listeners.open()
         server.readiness.phase = None
         if tls.is_used(config):

@@ -46,7 +46,7 @@ from respkv.server.host.endpoints import Endpoints
 from respkv.server.host.memory import process_memory
 from respkv.server.limits.client_limits import ClientLimits
 from respkv.server.limits.eviction import Evictor
-from respkv.server.limits.fairness import Shares
+from respkv.server.limits.fairness import TimeSlices
 from respkv.server.limits.pause import Pause
 from respkv.server.metrics.readiness import Readiness
 from respkv.server.metrics.stats import Stats
@@ -153,7 +153,7 @@ class Server:
         self.clients.set_slow_path(slow_path.RENAMED, on=not self.renamed.keys().isdisjoint(PLAIN))
         self.readiness = Readiness(config, self.router.topology.shards, self.proposers, self.peers.links, self.access)
         self.hooks = Hooks(self.pause, self.tracking, self.monitors, self.replicas)
-        self.shares = Shares(wake)
+        self.shares = TimeSlices(wake)
         general = GeneralRoute(
             config=self.config,
             router=self.router,
@@ -317,7 +317,7 @@ class Server:
         The recipients of messages go first, so that cache invalidations are sent before the write is acknowledged.
         """
         self.tracking.end_turn()
-        notified = self.outbox.hand_out()
+        notified = self.outbox.move_to_connections()
         if notified:
             self.writer.prioritize(notified)
         self.writer.send_posted()

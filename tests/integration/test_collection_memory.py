@@ -18,7 +18,7 @@ from respkv.keyspace.collections.memory import Pages
 from respkv.keyspace.collections.pages import Part
 from respkv.keyspace.collections.tree import Root
 from respkv.keyspace.values import ReadNeedsLog
-from respkv.server.limits.eviction import COLLECTIONS_BYTES_MIN, share_out
+from respkv.server.limits.eviction import COLLECTIONS_BYTES_MIN, divide_memory
 from respkv.storage.record import Record
 from tests.support.one_shard import OneShard
 from tests.support.running import Wire, eventually, respkv
@@ -238,7 +238,7 @@ class OneOfSeveral(Pages):
 def test_a_shard_may_use_the_cache_memory_that_others_leave_free(room: int, used: list[int], limits: list[int]) -> None:
     mib = COLLECTIONS_BYTES_MIN
     shards = [OneOfSeveral(each * mib) for each in used]
-    share_out(room * mib, shards)
+    divide_memory(room * mib, shards)
     assert [pages.limited_to for pages in shards] == [each * mib for each in limits]
 
 

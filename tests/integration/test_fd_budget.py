@@ -19,8 +19,8 @@ import pytest
 from respkv.admin.client import parse_info
 from respkv.config import Config, ConfigError, Live, load
 from respkv.server.limits import fd_budget
-from respkv.server.limits.fd_budget import CLIENTS_MIN, SPARES, SparingDisk
-from respkv.server.limits.maxclients import Places
+from respkv.server.limits.fd_budget import CLIENTS_MIN, SPARES, FdReserveDisk
+from respkv.server.limits.maxclients import ConnectionLimit
 from tests.support.running import HOST, Wire, _started, eventually, free_ports
 
 LIMITS = """
@@ -49,7 +49,7 @@ def test_maxclients_follows_free_descriptors_up_to_the_configured_value(config: 
     live.guard(lambda _config: pytest.fail("nobody has asked for anything") if not asked else None)
     asked = False
     replica: Any = SimpleNamespace(engine=SimpleNamespace(file_count=0), proposer=MagicMock())
-    places = Places(live, [replica])
+    places = ConnectionLimit(live, [replica])
     most = live.config.maxclients
     assert 500 < most < 1000
     for replica.engine.file_count, wanted in ((100, most - 100), (5000, CLIENTS_MIN), (50, most - 50)):
@@ -111,7 +111,7 @@ def no_descriptor_left() -> Iterator[None]:
 
 
 def test_spare_descriptors_let_files_be_opened_at_the_limit(tmp_path: Path) -> None:
-    disk, used = SparingDisk(), []
+    disk, used = FdReserveDisk(), []
     disk.on_use = lambda: used.append(1)
     opened = []
     with no_descriptor_left():

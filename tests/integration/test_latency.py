@@ -10,7 +10,7 @@ import pytest
 import respkv.server.commands  # fills the table
 from respkv.commands.core.table import COMMANDS
 from respkv.config import Config
-from respkv.server.metrics.histograms import Times
+from respkv.server.metrics.histograms import LatencyHistogram
 from respkv.server.metrics.latency import Event, LatencyMonitor, Sample, graph, report
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import Timekeeper
@@ -93,27 +93,27 @@ def test_a_slow_transaction_is_recorded_as_a_command_event() -> None:
 
 
 def test_percentiles_overestimate_by_at_most_an_eighth() -> None:
-    times = Times()
+    times = LatencyHistogram()
     for micros in range(1, 1001):
         times.add(micros / 1e6)
     for percent, exact in ((50, 500), (99, 990), (100, 1000)):
         found = times.percentiles([percent])[0]
         assert exact <= found <= exact * 1.126
-    assert Times().percentiles([50]) == [0.0]
+    assert LatencyHistogram().percentiles([50]) == [0.0]
 
 
 def test_the_histogram_is_cumulative_in_powers_of_two() -> None:
-    times = Times()
+    times = LatencyHistogram()
     for micros in (0.5, 1.0, 3.0, 3.5, 100.0):
         times.add(micros / 1e6)
     assert times.histogram() == {1: 2, 4: 4, 131: 5}
-    assert Times().histogram() == {}
+    assert LatencyHistogram().histogram() == {}
 
 
 def test_batched_commands_share_the_execution_time_equally() -> None:
     stats, get, incr = Stats(), COMMANDS[b"GET"], COMMANDS[b"INCR"]
-    stats.together |= {get: 2, incr: 1}
-    stats.together_s = 0.3
+    stats.batched |= {get: 2, incr: 1}
+    stats.batched_s = 0.3
     called = stats.commands_called()
     assert {spec: (found.calls, found.times.count) for spec, found in called.items()} == {get: (2, 2), incr: (1, 1)}
     assert (called[get].seconds, called[incr].seconds) == pytest.approx((0.2, 0.1))

@@ -13,7 +13,7 @@ from respkv.config.limits import Limit, OutputLimits, output_limits
 from respkv.net.schema import BadMessage
 from respkv.raft.group import Clock
 from respkv.server.events.outbox import Outbox
-from respkv.server.events.peer_messages import ANSWER_S, PUBLISH, RESPONSE, PeerMessages
+from respkv.server.events.peer_messages import PUBLISH, RESPONSE, RESPONSE_TIMEOUT_S, PeerMessages
 from tests.support.running import Wire, eventually, respkv
 
 
@@ -45,9 +45,9 @@ def test_messages_of_one_loop_iteration_are_sent_in_one_write(outbox: Outbox) ->
     outbox.push(client, b"a")
     outbox.push(client, b"b")
     assert client.got == []
-    outbox.hand_out()
+    outbox.move_to_connections()
     assert client.got == [b"ab"]
-    outbox.hand_out()
+    outbox.move_to_connections()
     assert client.got == [b"ab"]
 
 
@@ -55,7 +55,7 @@ def test_a_client_above_the_hard_limit_is_disconnected_immediately(outbox: Outbo
     client: Any = Client()
     client.output_bytes = 101
     outbox.push(client, b"a")
-    outbox.hand_out()
+    outbox.move_to_connections()
     assert client.aborted
     assert outbox.closed == 1
 
@@ -69,7 +69,7 @@ def test_a_client_above_the_soft_limit_is_disconnected_after_the_grace_period(
     for client in (patient, slow):
         client.output_bytes = 51
         outbox.push(client, b"a")  # type: ignore[arg-type]
-    outbox.hand_out()
+    outbox.move_to_connections()
     now += 9
     outbox.tick()
     patient.output_bytes = 50
@@ -137,7 +137,7 @@ def test_a_request_completes_when_all_peers_reply_disconnect_or_time_out(monkeyp
     news.receive("b", [RESPONSE, 0, request, [1], []])  # too late
 
     news.ask(PUBLISH, (False, b"c", b"m"), answers.append)
-    now += ANSWER_S
+    now += RESPONSE_TIMEOUT_S
     news.tick()
     assert answers[1:] == [[]]
 

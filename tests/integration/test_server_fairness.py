@@ -9,7 +9,7 @@ import pytest
 
 from respkv.admin.client import parse_info
 from respkv.server.dispatch.runner import SEGMENT_COMMANDS, SEGMENTS_IN_FLIGHT_MAX
-from respkv.server.limits.fairness import SHARE_S, TURN_S, Shares
+from respkv.server.limits.fairness import SHARE_S, TURN_S, TimeSlices
 from tests.support.running import Wire, eventually, respkv
 
 MANY = 4000
@@ -84,23 +84,23 @@ def test_the_pipeline_of_a_disconnected_client_is_discarded(port: int) -> None:
 class Client:
     """A stub client that always has more commands and uses its whole time slice."""
 
-    def __init__(self, shares: Shares, order: list[Client]) -> None:
+    def __init__(self, shares: TimeSlices, order: list[Client]) -> None:
         self._shares, self._order = shares, order
 
     def resume(self, reason: int) -> None:
         self._order.append(self)
         assert self._shares.until(5.0) > 5.0
         self._shares.spent_s += SHARE_S
-        self._shares.put_off(cast("Any", self))
+        self._shares.defer_commands(cast("Any", self))
 
 
 def test_deferred_clients_are_served_round_robin() -> None:
     woken: list[bool] = []
-    shares = Shares(lambda: woken.append(True))
+    shares = TimeSlices(lambda: woken.append(True))
     order: list[Client] = []
     clients = [Client(shares, order) for _ in range(25)]
     for client in clients:
-        shares.put_off(cast("Any", client))
+        shares.defer_commands(cast("Any", client))
     for _ in range(5):
         woken.clear()
         shares.begin_turn(lambda _client, error: pytest.fail(str(error)))
@@ -112,7 +112,7 @@ def test_deferred_clients_are_served_round_robin() -> None:
 
 
 def test_a_client_gets_a_full_time_slice_so_that_a_short_pipeline_is_not_split() -> None:
-    shares = Shares(lambda: None)
+    shares = TimeSlices(lambda: None)
     shares.spent_s = TURN_S - SHARE_S / 1000
     assert shares.until(5.0) == 5.0 + SHARE_S
 
@@ -122,11 +122,11 @@ def test_an_exception_affects_only_its_own_client() -> None:
         def resume(self, reason: int) -> None:
             raise ValueError("a fault")
 
-    shares = Shares(lambda: None)
+    shares = TimeSlices(lambda: None)
     order: list[Client] = []
     faulty, sound = Faulty(), Client(shares, order)
     for client in (faulty, sound):
-        shares.put_off(cast("Any", client))
+        shares.defer_commands(cast("Any", client))
     told: list[tuple[object, str]] = []
     shares.begin_turn(lambda client, error: told.append((client, str(error))))
     assert told == [(faulty, "a fault")]

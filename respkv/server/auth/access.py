@@ -117,7 +117,7 @@ class Access:
         """Serializes `users` for the replicated record, omitting `default` if no ACL command has changed it."""
         return users.without_user(self._local_default).to_text()
 
-    def know(self) -> None:
+    def mark_known(self) -> None:
         """Starts to authenticate clients, now that the record has arrived or is known not to exist."""
         if not self.known:
             self.known = True
@@ -153,7 +153,7 @@ class Access:
             return False
         return not all(new.allows_channel(*subscription) for subscription in self.subscriptions_of(connection))
 
-    def end_clients(self, names: Iterable[bytes]) -> None:
+    def disconnect_users(self, names: Iterable[bytes]) -> None:
         """Closes the connections of these users."""
         wanted = frozenset(names)
         for connection in list(self._clients.values()):
@@ -162,7 +162,7 @@ class Access:
 
     # -- connections
 
-    def newcomer(self) -> User:
+    def initial_user(self) -> User:
         """Returns the user that a new connection starts as."""
         return self.users[DEFAULT]
 

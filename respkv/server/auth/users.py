@@ -108,7 +108,7 @@ class SharedUsers:
             if not self._replica_is_authoritative():
                 self._access.known = False
 
-    async def hear(self, others: int, longest_s: float) -> None:
+    async def wait_for_peers(self, others: int, longest_s: float) -> None:
         """Waits up to `longest_s` for `others` peers to report their versions.
 
         A node should learn of changes made while it was down before it accepts clients.
@@ -133,7 +133,7 @@ class SharedUsers:
 
     def _mark_known(self) -> None:
         if not self._access.known:
-            self._access.know()
+            self._access.mark_known()
             self._announce_to_all()
 
     def stop(self) -> None:
@@ -299,7 +299,7 @@ class SharedUsers:
         record = unpack(data[:-_CRC_BYTES])
         if self._adopt(record):
             self._persisted = record
-            self._access.know()
+            self._access.mark_known()
 
     def _write_file(self, record: SystemRecord) -> None:
         data = pack(record)

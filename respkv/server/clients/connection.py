@@ -76,7 +76,7 @@ class Authenticator(Protocol):
     @property
     def is_protected(self) -> bool: ...
 
-    def newcomer(self) -> User: ...
+    def initial_user(self) -> User: ...
 
 
 class BlockedCommand(Protocol):
@@ -112,7 +112,7 @@ class Connection(asyncio.Protocol):
         self.writer = writer
         self._registry = registry
         self._access = access
-        self.session = Session(cluster_view=cluster_view, user=access.newcomer(), authenticated=access.open)
+        self.session = Session(cluster_view=cluster_view, user=access.initial_user(), authenticated=access.open)
         self.parser = Parser(limits, authenticated=self.session.authenticated)
         self.reply_queue = ReplyQueue()
         self.flow = FlowControl()
@@ -140,7 +140,7 @@ class Connection(asyncio.Protocol):
         self.direct_fd = -1 if session.is_tls else self.fd
         # A loop iteration or a TLS handshake has passed since `__init__`, so these may have changed.
         self.slow_path_reasons = self._registry.slow_path_reasons
-        session.user, session.logged_in = access.newcomer(), access.open
+        session.user, session.logged_in = access.initial_user(), access.open
         self.permissions_changed()
         rejection = self._registry.admit(self, protected=access.is_protected)
         if rejection is not None:
@@ -386,7 +386,7 @@ class Connection(asyncio.Protocol):
     def reset(self) -> None:
         """Restores the state and the permissions of a new connection, as RESET does."""
         self._registry.unsubscribe(self)
-        self.session.reset(user=self._access.newcomer(), authenticated=self._access.open)
+        self.session.reset(user=self._access.initial_user(), authenticated=self._access.open)
         self.permissions_changed()
 
     def permissions_changed(self) -> None:

@@ -263,7 +263,7 @@ def acl_load(call: Call) -> Later:
 
     def loaded_everywhere(reply: Reply) -> None:
         if reply is OK:
-            access.end_clients(name for name in before if name != DEFAULT)
+            access.disconnect_users(name for name in before if name != DEFAULT)
         answer(reply)
 
     call.server.shared_users.change(lambda _users: (loaded, OK), loaded_everywhere)

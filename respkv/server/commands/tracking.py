@@ -50,7 +50,7 @@ def client_tracking(call: Call) -> Reply | Later:
     call.server.tracking.turn_on(tracker, prefixes)  # before the reply: pipelined commands may follow
     call.connection.update_slow_path()
     if call.in_transaction:
-        call.server.tracking.distrust(call.connection)
+        call.server.tracking.invalidate_client(call.connection)
     if ready:
         return OK
     answer = call.later()

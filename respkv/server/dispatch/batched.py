@@ -195,7 +195,7 @@ class BatchedRoute:
         if replies and only is not None:
             only.command_counts[connection.session.cluster_view] += hits + misses
         stats = self._stats
-        stats.together[_GET] += hits + misses
+        stats.batched[_GET] += hits + misses
         stats.hits += hits
         stats.misses += misses
         return replies
@@ -240,7 +240,7 @@ class BatchedRoute:
         if ended_at - began_at >= COSTLY_S:
             self._timekeeper.took(connection, spec, args, ended_at - began_at)
         proposer.command_counts[session.cluster_view] += 1
-        self._stats.together[spec] += 1
+        self._stats.batched[spec] += 1
         return encoded, ended_at
 
     # -- writes
@@ -358,7 +358,7 @@ class BatchedRoute:
         names = list(map(_NAME, commands))
         for name in set(names):
             command = self.commands[name]
-            self._stats.together[command.spec] += names.count(name)
+            self._stats.batched[command.spec] += names.count(name)
             if name != command.name:
                 for args in commands:
                     args[0] = self.commands[args[0]].name

@@ -149,7 +149,7 @@ class GeneralRoute:
             reply = internal_error(connection, args, fault)
         took_s = perf_counter() - began_at
         timekeeper.ran(connection, args, took_s, later=reply is LATER)
-        timekeeper.stats.together_s -= took_s
+        timekeeper.stats.batched_s -= took_s
         if not isinstance(reply, Later):
             if type(reply) is RespError:
                 timekeeper.failed(args, reply, ran=timekeeper.running is not None)

@@ -44,7 +44,7 @@ class Hooks:
             queued = transaction.requests if request.spec.name == "exec" and transaction is not None else ()
             read_only = [self._declares_no_writes(each.args) for each in (request, *queued) if pause.holds(each.spec)]
             if None in read_only:
-                pause.look_again(connection)
+                pause.recheck_later(connection)
             if all(read_only):
                 return False
         pause.hold(connection)

@@ -23,7 +23,7 @@ from respkv.server.clients.reply_queue import QueuedReplies
 from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.dispatch.batched import BatchedRoute
 from respkv.server.dispatch.general import GeneralRoute, may_block
-from respkv.server.limits.fairness import FOREVER, Shares
+from respkv.server.limits.fairness import FOREVER, TimeSlices
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.shard.handle import ShardHandle
 
@@ -49,7 +49,7 @@ class CommandRunner:
         batched: BatchedRoute,
         general: GeneralRoute,
         writer: ReplyWriter,
-        shares: Shares,
+        shares: TimeSlices,
         timekeeper: Timekeeper,
         on_fault: Callable[[Connection, Exception], None],
     ) -> None:
@@ -115,7 +115,7 @@ class CommandRunner:
                 self._run_unpipelined(unpipelined, commands, began_at)
             for connection, parsed, size in others:  # in order of arrival: a PUBLISH must not overtake a SUBSCRIBE
                 self._submit(connection, parsed, size)
-            self._stats.together_s += Clock.now() - began_at
+            self._stats.batched_s += Clock.now() - began_at
 
     def _submit(self, connection: Connection, commands: list[list[bytes]], size: int) -> None:
         """Counts one read of `size` bytes and passes its commands through the connection's flow control."""
@@ -166,7 +166,7 @@ class CommandRunner:
             while commands and not (flow.reasons & _STOP_REASONS or connection.closing):
                 if not is_single and Clock.now() >= until:
                     flow.pause(YIELDED)
-                    shares.put_off(connection)
+                    shares.defer_commands(connection)
                     break
                 segment_size = size * SEGMENT_COMMANDS // max(len(commands), SEGMENT_COMMANDS)
                 rest = self.execute_segment(connection, commands[:SEGMENT_COMMANDS], segment_size, until)
@@ -183,7 +183,7 @@ class CommandRunner:
         """Executes commands that had to wait, and accounts for their time. Returns those that have to wait again."""
         began_at = Clock.now()
         rest = self.execute(connection, commands, 0)
-        self._stats.together_s += Clock.now() - began_at
+        self._stats.batched_s += Clock.now() - began_at
         return rest
 
     def execute_segment(

@@ -67,7 +67,7 @@ class ScriptBridge:
             return context.channels.audience(args[1], sharded=sharded)
         if spec.name not in _INFORMATIONAL and not self.permits(args):
             raise errors.generic("This Redis command is not allowed from script")
-        session = Session(cluster_view=False, user=context.access.newcomer(), authenticated=True)
+        session = Session(cluster_view=False, user=context.access.initial_user(), authenticated=True)
         connection = cast("Any", SimpleNamespace(session=session, is_local=False))  # all that these handlers use
         return cast(
             "Reply", run_handler(Call(spec, args, context, connection, DiscardingCaller(), 0, in_transaction=True))

@@ -4,7 +4,7 @@ A node with such clients subscribes with `WANTS`. Each leader then sends it the 
 and a heartbeat (`CHANGED` without keys) ten times per second. Messages carry the leader's term and a generation, which
 increases when a message for that node was dropped or the node unsubscribed.
 
-`Tracking.doubt` invalidates a shard's cached keys whenever changes may have been missed:
+`Tracking.invalidate_shard` invalidates a shard's cached keys whenever changes may have been missed:
 - the link to the node that sent them broke;
 - the leader, the term or the generation changed;
 - nothing has arrived for `SILENT_S`. A leader that has lost its majority stops sending heartbeats.
@@ -124,7 +124,7 @@ class Feed:
         self._received_at[shard] = Clock.now()
         if known != source:
             self._sources[shard] = source
-            self._tracking.doubt(shard)
+            self._tracking.invalidate_shard(shard)
             self._call_ready()
 
     def _on_changed(self, peer: str, message: list[Any]) -> None:
@@ -136,7 +136,7 @@ class Feed:
 
     def _drop_source(self, shard: int) -> None:
         self._sources[shard] = None
-        self._tracking.doubt(shard)
+        self._tracking.invalidate_shard(shard)
 
     def link_down(self, peer: str) -> None:
         self.watchers.discard(peer)

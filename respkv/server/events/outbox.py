@@ -50,7 +50,7 @@ class Outbox:
     def waiting_bytes(self, connection: Connection) -> int:
         return sum(map(len, self._messages.get(connection, ()))) if self._messages else 0
 
-    def hand_out(self) -> Collection[Connection]:
+    def move_to_connections(self) -> Collection[Connection]:
         """Moves the pending messages to their connections, and returns those connections."""
         messages, self._messages = self._messages, {}
         for connection, parts in messages.items():

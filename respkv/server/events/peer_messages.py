@@ -13,7 +13,7 @@
 `shard` is 0 where it does not apply. Delivery is at most once, and in order per sender. A message is lost if the link
 is down, and is dropped if more than `PEER_BYTES_MAX` are already queued for the peer (`dropped` counts these; `WANTS`
 is exempt). A request to several nodes completes when each has responded or lost its link, or after a timeout, by
-default `ANSWER_S`.
+default `RESPONSE_TIMEOUT_S`.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ CHANGED = 55
 PAUSE = 56
 
 PEER_BYTES_MAX = 64 << 20
-ANSWER_S = 0.5
+RESPONSE_TIMEOUT_S = 0.5
 _LOG_INTERVAL_S = 1.0
 
 
@@ -134,7 +134,11 @@ class PeerMessages:
         return self._peers.send(peer, message)
 
     def ask(
-        self, kind: int, fields: tuple[Any, ...], done: Callable[[list[Response]], None], within_s: float = ANSWER_S
+        self,
+        kind: int,
+        fields: tuple[Any, ...],
+        done: Callable[[list[Response]], None],
+        within_s: float = RESPONSE_TIMEOUT_S,
     ) -> None:
         """Sends a request to all connected peers, and later calls `done` with the responses that arrived in time."""
         request = next(self._request_ids)

@@ -1,8 +1,8 @@
 """Client-side caching (CLIENT TRACKING): records which clients have read which keys, and sends invalidations.
 
 A key is tracked when its read is submitted, before any value can reach the client. `respkv.server.events.changes`
-reports every shard's changes to `changed`, and calls `doubt` when some may have been missed, which invalidates
-everything. Duplicate or unnecessary invalidations are harmless.
+reports every shard's changes to `changed`, and calls `invalidate_shard` when some may have been missed, which
+invalidates everything. Duplicate or unnecessary invalidations are harmless.
 
 In the default mode a client gets one invalidation per key, and no more until it reads the key again. A full
 invalidation, for example after FLUSHALL, carries a null instead of keys. In broadcast mode (BCAST) a client gets every
@@ -104,7 +104,7 @@ class Tracking:
                 self._broadcasts.pop(prefix, None)
         self._prefix_lengths = sorted(set(map(len, self._prefixes)))
 
-    def distrust(self, connection: Connection) -> None:
+    def invalidate_client(self, connection: Connection) -> None:
         """Invalidates the client's whole cache: a transaction's reads before tracking was enabled were not tracked."""
         self._invalidate(connection.session.id, None)
 
@@ -192,7 +192,7 @@ class Tracking:
                 if changes.setdefault(key, mark) != mark:
                     changes[key] = b""
 
-    def doubt(self, shard: int) -> None:
+    def invalidate_shard(self, shard: int) -> None:
         """Handles possibly missed changes: invalidates the whole cache of each client that may hold keys of `shard`."""
         self._flush(shard, everybody=False)
 

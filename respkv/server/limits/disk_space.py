@@ -27,10 +27,10 @@ from respkv.shard.pipeline.admission import Refusal
 
 log = structlog.get_logger()
 
-LAST_PART: Final = 4
+RESERVE_DIVISOR: Final = 4
 _THRESHOLDS: Final = (
     (
-        LAST_PART,
+        RESERVE_DIVISOR,
         Growth.FEW_BYTES,
         "a quarter of disk-headroom-bytes ({} MiB) is free, wait for merges or free disk space",
     ),
@@ -48,7 +48,7 @@ def refusal_at(free_bytes: int, headroom_bytes: int) -> Refusal | None:
     return None
 
 
-class Headroom:
+class DiskSpaceMonitor:
     """Polls one node's free disk space, and makes its shards refuse writes when it is low."""
 
     def __init__(self, live: Live, disk: Disk, proposers: Iterable[ShardHandle]) -> None:
@@ -75,7 +75,7 @@ class Headroom:
         self._usage_known = True
         engines = [proposer.machine.engine for proposer in self._proposers if proposer.machine is not None]
         for engine in engines:
-            engine.reserve_bytes = config.disk_headroom_bytes // LAST_PART
+            engine.reserve_bytes = config.disk_headroom_bytes // RESERVE_DIVISOR
         refusal = refusal_at(free, config.disk_headroom_bytes)
         if self._refusing is not (refusal is not None):
             self._refusing = refusal is not None

@@ -57,7 +57,7 @@ class ShardFull(Shape):
 SHAPES: Final[dict[int, type[Shape]]] = {SHARD_FULL: ShardFull}
 
 
-def share_out(room_bytes: int, shards: Sequence[Pages]) -> None:
+def divide_memory(room_bytes: int, shards: Sequence[Pages]) -> None:
     """Divides a memory budget of `room_bytes` between the in-memory collections of `shards`."""
     used = [pages.used_bytes for pages in shards]
     total, room_bytes = sum(used), max(0, room_bytes)
@@ -131,7 +131,7 @@ class Evictor:
             over = used > self._limit
             full = over and not self._start_evictions(by_shard, used - self._limit + growth)
             budget_bytes = min(budget_bytes, self._limit - used)
-        share_out(budget_bytes, [replica.machine.db.pages for replica in self._replicas])
+        divide_memory(budget_bytes, [replica.machine.db.pages for replica in self._replicas])
         self._track_time_over_limit(over)
         self._set_full(full)
         self._expire_announcements()

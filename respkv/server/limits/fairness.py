@@ -20,7 +20,7 @@ SHARE_S: Final = 0.002
 TURN_S: Final = 0.02
 
 
-class Shares:
+class TimeSlices:
     """Allocates time slices to one node's clients. `wake` schedules a loop iteration.
 
     Attributes:
@@ -39,7 +39,7 @@ class Shares:
         """
         return now + SHARE_S if self.spent_s < TURN_S else now
 
-    def put_off(self, connection: Connection) -> None:
+    def defer_commands(self, connection: Connection) -> None:
         """Defers the connection's remaining commands to a later loop iteration."""
         self._waiting.append(connection)
         self._wake()

@@ -1,8 +1,8 @@
 """The file descriptor budget: how many the process may open, how many the node needs, and how many remain for clients.
 
 A node that cannot open its next file must stop, whereas a rejected client can reconnect. Files and peer links therefore
-have priority, and clients get the remainder (`respkv.server.limits.maxclients`). `SparingDisk` keeps a few descriptors
-in reserve for demand that the budget does not predict.
+have priority, and clients get the remainder (`respkv.server.limits.maxclients`). `FdReserveDisk` keeps a few
+descriptors in reserve for demand that the budget does not predict.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ def check_maxclients(config: Config, data_files: int) -> None:
         raise ConfigError("maxclients", f"{_TOO_MANY_CLIENTS} {limit}")
 
 
-class SparingDisk(Disk):
+class FdReserveDisk(Disk):
     """A disk that reserves `SPARES` descriptors, so that it can still open files when the process has run out.
 
     `on_use` is called, from any thread, when a reserved descriptor is used.

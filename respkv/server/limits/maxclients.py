@@ -24,7 +24,7 @@ log = structlog.get_logger()
 _FULL: Final = Refusal(errors.misconf("more data files need a higher 'ulimit -n'"), Growth.ADDS)
 
 
-class Places:
+class ConnectionLimit:
     """Adjusts one node's `maxclients` to the number of data files in its `replicas`."""
 
     def __init__(self, live: Live, replicas: Iterable[Replica]) -> None:

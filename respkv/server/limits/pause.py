@@ -76,7 +76,7 @@ class Pause:
         self.held[connection] = None
         connection.flow.pause(HELD)
 
-    def look_again(self, connection: Connection) -> None:
+    def recheck_later(self, connection: Connection) -> None:
         """Retries the connection at the next tick: its script may have just been loaded on another node."""
         self._to_recheck[connection] = None
 

@@ -27,7 +27,7 @@ def _bound_ns(bucket: int) -> int:
     return (((bucket & (_STEPS - 1)) + _STEPS + 1) << shift) - 1
 
 
-class Times:
+class LatencyHistogram:
     """A histogram of durations with logarithmic buckets."""
 
     def __init__(self) -> None:

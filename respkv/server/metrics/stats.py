@@ -13,7 +13,7 @@ from typing import Final
 
 from respkv.commands.core.table import Spec
 from respkv.reply import RespError
-from respkv.server.metrics.histograms import Times
+from respkv.server.metrics.histograms import LatencyHistogram
 
 RATE_S: Final = 0.9  # shortest interval over which a rate is computed
 
@@ -27,7 +27,7 @@ class CommandStats:
     def __init__(self) -> None:
         self.calls = self.rejected = self.failed = 0
         self.seconds = 0.0
-        self.times = Times()
+        self.times = LatencyHistogram()
 
 
 class Stats:
@@ -48,8 +48,8 @@ class Stats:
         self.rejected = 0
         self.error_codes: Counter[str] = Counter()
         self.by_command: defaultdict[Spec, CommandStats] = defaultdict(CommandStats)
-        self.together: Counter[Spec] = Counter()  # batched calls, which are not timed individually
-        self.together_s = 0.0  # the total time of those calls
+        self.batched: Counter[Spec] = Counter()  # batched calls, which are not timed individually
+        self.batched_s = 0.0  # the total time of those calls
         self.commands_per_s = 0
         self._sample = (time.monotonic(), 0)
 
@@ -85,13 +85,13 @@ class Stats:
 
     def share_time(self) -> None:
         """Divides the total time of the batched calls equally between them. Call often to keep averages meaningful."""
-        if calls := sum(self.together.values()):
-            each_s = max(0.0, self.together_s) / calls
-            for spec, count in self.together.items():
+        if calls := sum(self.batched.values()):
+            each_s = max(0.0, self.batched_s) / calls
+            for spec, count in self.batched.items():
                 if count:
                     self.ran(spec, each_s, count)
-        self.together.clear()
-        self.together_s = 0.0
+        self.batched.clear()
+        self.batched_s = 0.0
 
     def commands_called(self) -> dict[Spec, CommandStats]:
         """Returns the statistics of every command that was called, sorted by name."""

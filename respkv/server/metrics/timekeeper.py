@@ -94,16 +94,16 @@ class Timekeeper:
     def took(self, connection: Connection, spec: Spec, args: Sequence[bytes], seconds: float) -> None:
         """Records the time of a batched read that was too slow to be averaged with the others."""
         self.stats.by_command[spec].seconds += seconds
-        self.stats.together_s -= seconds
+        self.stats.batched_s -= seconds
         if seconds >= self.slow_s:
             self._record_slow(connection, spec, args, seconds)
 
     def called(self, spec: Spec, args: Sequence[bytes], seconds: float) -> None:
         """Records the time of a command called by a script. Times below `COSTLY_S` are averaged with batched calls."""
         stats = self.stats
-        stats.together[spec] += 1
+        stats.batched[spec] += 1
         if seconds < COSTLY_S:
-            stats.together_s += seconds
+            stats.batched_s += seconds
         else:
             stats.by_command[spec].seconds += seconds
         if seconds >= self.slow_s:

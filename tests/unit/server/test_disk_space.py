@@ -15,7 +15,7 @@ from respkv.config import Config, Live
 from respkv.fileio.disk import Disk
 from respkv.keyspace.collections.streams import StreamValue
 from respkv.reply import RespError
-from respkv.server.limits.disk_space import Headroom, refusal_at
+from respkv.server.limits.disk_space import DiskSpaceMonitor, refusal_at
 from tests.support.one_shard import OneShard
 
 HEADROOM = 256 << 20
@@ -130,7 +130,7 @@ def test_these_tests_cover_every_write_that_adds_no_data() -> None:
 def test_low_space_and_recovery_are_each_logged_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     shard, disk = Shard(), FakeDisk()
     shards: Any = [shard, shard]
-    headroom = Headroom(Live(Config(dir=tmp_path, disk_headroom_bytes=HEADROOM)), disk, shards)
+    headroom = DiskSpaceMonitor(Live(Config(dir=tmp_path, disk_headroom_bytes=HEADROOM)), disk, shards)
     for free_mb in (300, 200, 100, 10, 100, 300):
         disk.free = free_mb << 20
         headroom.look()
@@ -158,7 +158,7 @@ def test_engines_reclaim_space_one_at_a_time_while_space_is_low(tmp_path: Path) 
         shard.machine = SimpleNamespace(engine=engine)
     disk = FakeDisk()
     disk.free = HEADROOM
-    headroom = Headroom(Live(Config(dir=tmp_path, disk_headroom_bytes=HEADROOM)), disk, shards)
+    headroom = DiskSpaceMonitor(Live(Config(dir=tmp_path, disk_headroom_bytes=HEADROOM)), disk, shards)
     headroom.look()
     assert not any(engine.reclaiming for engine in engines)
     assert {engine.reserve_bytes for engine in engines} == {HEADROOM // 4}
@@ -178,7 +178,7 @@ def test_a_failed_free_space_query_changes_nothing_and_is_logged_once(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     proposer: Any = SimpleNamespace(refusal="unchanged")
-    headroom = Headroom(Live(Config(dir=tmp_path / "moved")), Disk(), [proposer])
+    headroom = DiskSpaceMonitor(Live(Config(dir=tmp_path / "moved")), Disk(), [proposer])
     for _ in range(3):
         headroom.look()
     assert proposer.refusal == "unchanged"

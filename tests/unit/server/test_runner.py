@@ -26,7 +26,7 @@ from respkv.server.clients.slow_path import MONITORED
 from respkv.server.dispatch import batched as batched_module
 from respkv.server.dispatch.batched import BatchedRoute
 from respkv.server.dispatch.runner import CommandRunner
-from respkv.server.limits.fairness import FOREVER, Shares
+from respkv.server.limits.fairness import FOREVER, TimeSlices
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import COSTLY_S, Timekeeper
 from respkv.server.routing import SlotRouter
@@ -110,7 +110,7 @@ class World:
         self.faults: list[tuple[Connection, Exception]] = []
         self.writer = Writer(self.stats, self.wake)
         batched, general = BatchedRoute(self.router, self.timekeeper, ()), cast("Any", None)
-        self.runner = CommandRunner(batched, general, self.writer, Shares(self.wake), self.timekeeper, self.fault)
+        self.runner = CommandRunner(batched, general, self.writer, TimeSlices(self.wake), self.timekeeper, self.fault)
         self.runner.pending_bytes_max = 1 << 30
 
     def wake(self) -> None:
@@ -273,7 +273,7 @@ def test_get_of_a_key_with_a_ttl_is_answered_immediately(world: World) -> None:
     world.runner.run_arrived()
     run(world, client, *[[b"GET", b"a"]] * 3)
     assert client.replies() == b":1\r\n" * 4
-    assert (world.ran, world.stats.together[COMMANDS[b"GET"]], shard.command_counts) == ([], 4, [4, 0])
+    assert (world.ran, world.stats.batched[COMMANDS[b"GET"]], shard.command_counts) == ([], 4, [4, 0])
 
 
 def test_other_reads_are_answered_immediately_and_their_errors_are_counted(world: World) -> None:

@@ -106,7 +106,7 @@ def test_a_change_is_acknowledged_when_all_connected_peers_have_it(tmp_path: Pat
 def test_a_broken_link_is_not_waited_for(tmp_path: Path) -> None:
     async def scenario() -> None:
         node = Node(tmp_path, Shard(), ("n2",))
-        node.access.know()
+        node.access.mark_known()
         answers = node.add(b"bob")
         await run_loop()
         assert ("n2", [USERS_TELL, 0, 1, BOB]) in node.sent
@@ -295,7 +295,7 @@ def test_requirepass_applies_until_acl_changes_the_default_user(tmp_path: Path) 
     async def scenario() -> None:
         node = Node(tmp_path, Shard())
         access = node.access
-        access.know()
+        access.mark_known()
         assert node.add(b"bob") is not None
         await run_loop()
         assert b"user default" not in access.record.content
