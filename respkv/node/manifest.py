@@ -133,7 +133,11 @@ def inspect(directory: Path, topology: Topology, node: str) -> Manifest:
     """
     blank = Manifest(node=node, members=(), placement=(), directory=new_id(), replaces=True, joined=False)
     blank = assigned(blank, topology, node)
-    stored = read(directory) or _infer(directory, blank)
+    # Unless the manifest was corrupted, peers that remember a run of this directory have seen a later state of it.
+    stored = read(directory) or _infer(directory, blank, replaces=path_in(directory).exists())
+    if stored.node != node and stored.members == blank.members and _has_run_as_another_node(directory, stored):
+        # After a restore, peers do not vouch for a directory by its journal's id, so it has to count as a replacement.
+        stored = replace(_infer(directory, blank, replaces=bool(stored.restored_from)), cluster=stored.cluster)
     wanted = assigned(stored, topology, node)
     if stored == wanted:
         return stored
@@ -222,8 +226,20 @@ def _holds_nothing(directory: Path) -> bool:
     return all(each.last_index == 1 and not each.term for each in logs.values())
 
 
-def _infer(directory: Path, blank: Manifest) -> Manifest:
-    """A manifest for a directory without a usable one. `blank` is that of an empty directory."""
+def _has_run_as_another_node(directory: Path, stored: Manifest) -> bool:
+    """Whether an earlier version, which ignores the manifest, has run the directory as a peer of the manifest's owner.
+
+    This version never leaves the owner among the peers that the journal has met (`Vetting._forget_self`).
+    """
+    known = identity.read(directory / "journal")
+    return known is not None and any(stored.node in known.peers_of(shard) for shard in range(len(stored.placement)))
+
+
+def _infer(directory: Path, blank: Manifest, *, replaces: bool) -> Manifest:
+    """A manifest for a directory without a usable one. `blank` is that of an empty directory.
+
+    With `replaces`, the directory gets a new id, and peers accept it whichever directory they remember.
+    """
     logs, known = _logs(directory), identity.read(directory / "journal")
     if known is None and not logs and not any(directory.glob("shard-*/")):
         return blank
@@ -232,8 +248,7 @@ def _infer(directory: Path, blank: Manifest) -> Manifest:
     voting = [shard for shard, each in (logs or {}).items() if each.voter_status is VoterStatus.VOTER]
     if known is None or not voting:
         return replace(blank, joined=True)
-    # Unless the manifest was corrupted, peers that remember a run of this directory have seen a later state of it.
-    replaces = path_in(directory).exists() or len(voting) < len(logs or {})
+    replaces = replaces or len(voting) < len(logs or {})
     adopted = replace(blank, directory=new_id() if replaces else known.incarnation, replaces=replaces, joined=True)
     return _as_met(adopted, {shard: known.peers_of(shard) for shard in voting})
 

@@ -133,6 +133,7 @@ class Vetting:
         if not self._others:
             self._begin_run(replace(found, cluster=found.cluster or manifest.new_id(), joined=True))
         elif self.state is not State.COPY:
+            self._forget_self()
             self._begin_run(found)
         if self.state in {State.COPY, State.RESTORING}:
             reason = f"{self._origin()}; waiting to learn whether every node was given the same copy"
@@ -330,6 +331,17 @@ class Vetting:
         else:
             self.manifest, self._is_disk_full = changed, False
 
+    def _forget_self(self) -> None:
+        """Removes this node from the peers that the journal has met; a copy of another node's journal lists it.
+
+        `manifest.inspect` takes such an entry as proof that an earlier version has run the directory as another node.
+        """
+        try:
+            self._identity.forget(self._node)
+        except OSError as error:
+            if not is_out_of_space(error):
+                raise
+
     def _begin_run(self, stored: Manifest) -> None:
         oldest = min((stored.confirmed.get(name, 0) for name in self._others), default=max(stored.runs, default=0))
         runs = {number: token for number, token in stored.runs.items() if number >= oldest}
@@ -380,6 +392,7 @@ class Vetting:
                 raise WrongDirectory(f"{self._origin()}, and {name} {self._explain_mismatch(peer.claim)}")
         if len(heard) == len(self._others):
             contents = heard[self._others[0]].contents
+            self._forget_self()
             own = manifest.assigned(self.manifest, self._topology, self._node)
             self._store(replace(own, restored_from=contents, restoring=True))
 

@@ -68,6 +68,13 @@ class Identity:
             self._content.met[f"{shard}/{node}"] = incarnation
             self._write()
 
+    def forget(self, node: str) -> None:
+        """Removes the stored incarnations of `node`. If there were any, this blocks until the change is durable."""
+        kept = {key: incarnation for key, incarnation in self._content.met.items() if key.partition("/")[2] != node}
+        if kept != self._content.met:
+            self._content.met = kept
+            self._write()
+
     def _write(self) -> None:
         if self._file is not None:
             checkedfile.write(self._file, self._content, self._disk, mode=0o644)

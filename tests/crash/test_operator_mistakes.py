@@ -264,3 +264,27 @@ def test_wrong_directories_are_refused_among_nodes_of_the_previous_release(tmp_p
             cluster.start()
         wait_identified(cluster)
         assert keys(n3) == {"first", "second"}
+
+
+def test_a_backup_restored_with_the_previous_release_can_be_upgraded_node_by_node(tmp_path: Path) -> None:
+    program = Version("bf34db6").program(tmp_path / "program")
+    with cluster_with(tmp_path / "cluster", "first") as cluster:
+        n1, _, n3 = cluster.nodes
+        cluster.stop()
+        backup = save(n1.directory, tmp_path / "backup")
+        for node in cluster.nodes:
+            give(node, backup)
+            program.run(node)
+        cluster.start()
+        write(n1, "second")
+        cluster.wait_settled()
+        for node in cluster.nodes:
+            assert node.stop() == 0
+            TODAY.run(node)
+            cluster.start()
+        wait_identified(cluster)
+        assert keys(n3) == {"first", "second"}
+        assert n3.stop() == 0
+        assert n1.stop() == 0
+        give(n1, n3.directory)
+        assert "belongs to node n3, not to n1" in refusal(n1)
