@@ -111,8 +111,20 @@ def refuse_newer_formats(directory: Path) -> None:
 
 
 def location_of(directory: Path) -> str:
-    """Inode and path of a directory. A copy differs in at least one of them."""
-    return f"{directory.stat().st_ino}:{directory.resolve()}"
+    """Two lines that identify a directory in use. A copy differs from the original in both.
+
+    The first, with the path, survives a remount. The second survives `mv` within a filesystem; it includes the ctime of
+    the journal's lock file, which is never written, because a copy may reuse the inode of a deleted original.
+    """
+    status, lock = directory.stat(), directory / "journal" / "lock"
+    changed_ns = lock.stat().st_ctime_ns if lock.exists() else 0
+    return f"{status.st_ino}:{directory.resolve()}\n{status.st_dev}:{status.st_ino}:{changed_ns}"
+
+
+def _is_original(directory: Path, stored: Manifest) -> bool:
+    """Whether `directory` is the one in which `stored` was written, and not a copy of it."""
+    then, now = stored.location.rpartition("\n"), location_of(directory).rpartition("\n")
+    return then[2] == now[2] or (bool(then[0]) and then[0] == now[0])
 
 
 def assigned(manifest: Manifest, topology: Topology, node: str) -> Manifest:
@@ -200,7 +212,7 @@ def _describe(manifest: Manifest) -> str:
 
 def _detached(directory: Path, stored: Manifest, blank: Manifest) -> Manifest:
     """The manifest for running a cluster node's data as a single node, which is only allowed for a copy."""
-    if stored.location == location_of(directory):
+    if _is_original(directory, stored):
         raise WrongDirectory(
             f"{directory} belongs to node {stored.node} of the cluster {', '.join(stored.members)}, but the"
             " configuration lists no other nodes. Running it alone would fork the cluster's history. Start it with its"

@@ -76,6 +76,12 @@ def test_only_a_copy_of_a_cluster_node_runs_alone(tmp_path: Path) -> None:
     assert manifest.inspect(shutil.copytree(original, tmp_path / "copy"), topology(1, 1), "n1").members == ("n1",)
 
 
+def test_a_moved_directory_is_still_the_original(tmp_path: Path) -> None:
+    moved = used(tmp_path / "original", topology(), "n3", stored=True).rename(tmp_path / "moved")
+    with pytest.raises(WrongDirectory, match="copy the directory and run the copy"):
+        manifest.inspect(moved, topology(1, 1), "n1")
+
+
 @pytest.mark.parametrize("stored", [True, False])
 def test_a_copy_is_refused_at_once_where_nodes_hold_different_shards(tmp_path: Path, stored: bool) -> None:
     cluster = topology(5, 3)
