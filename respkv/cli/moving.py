@@ -51,9 +51,10 @@ def run_import(source: str, url: str, *, replaces: bool, once: bool) -> int:
         raise ConfigError("SOURCE", "is required when standard input is a terminal")
     _exit_on_signals()
     try:
+        address = address_of(source, "SOURCE") if is_address(source) else None
         target = nodes_of(address_of(url))
-        if is_address(source):
-            return _import_server(source, target, replaces=replaces, once=once)
+        if address is not None:
+            return _import_server(address, target, replaces=replaces, once=once)
         with _opened(source) as file, progress(f"copying {source or 'standard input'}") as on_progress:
             count = copy_file(file, target, on_progress, replaces=replaces)
         print(f"{counted(count, 'key')} copied")
@@ -87,9 +88,8 @@ def _failed(error: Exception) -> int:
     return 1
 
 
-def _import_server(source: str, target: Sequence[Address], *, replaces: bool, once: bool) -> int:
+def _import_server(address: Address, target: Sequence[Address], *, replaces: bool, once: bool) -> int:
     """Imports a running server, or all masters of a Redis Cluster, as their replica."""
-    address = address_of(source)
     with _explaining_rights(address), ExitStack() as closing:
         masters = cluster_masters(address) if is_cluster(address) else {}
         addresses = list(masters.values()) or [address]
@@ -265,7 +265,7 @@ def run_compare(source: str, url: str) -> int:
     count = 0
     try:
         with ExitStack() as closing:
-            address = address_of(source)
+            address = address_of(source, "SOURCE")
             masters = slot_owners(address) if is_cluster(address) else [address]
             old = [closing.enter_context(ReadingPipeline(master)) for master in masters]
             new = closing.enter_context(ReadingPipeline(address_of(url)))

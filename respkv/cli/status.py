@@ -16,12 +16,12 @@ if TYPE_CHECKING:
     from rich.text import Text
 
 
-def address_of(url: str) -> Address:
-    """Parses the value of `--url`. Raises ConfigError."""
+def address_of(url: str, argument: str = "--url") -> Address:
+    """Parses a server's URL. Raises ConfigError, which names the command-line `argument`."""
     try:
         return Address.parse(url)
     except ValueError as error:
-        raise ConfigError("--url", str(error)) from None
+        raise ConfigError(argument, str(error)) from None
 
 
 def run(url: str, *, as_json: bool) -> int:

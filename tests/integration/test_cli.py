@@ -525,3 +525,13 @@ def test_check_detects_a_missing_journal_and_a_missing_or_stale_shard(
     shutil.rmtree(tmp_path / "journal")
     assert main(["check", str(tmp_path)]) == 1
     assert "the journal's segments are missing" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("command", ["import", "compare"])
+def test_an_invalid_source_is_not_blamed_on_the_url_option(command: str) -> None:
+    port = free_ports(1)
+    argv = [sys.executable, "-m", "respkv", command, f"redis://:a#b@localhost:{port}", "--url", f"localhost:{port}"]
+    result = subprocess.run(argv, capture_output=True, text=True, check=False)
+    assert result.returncode == 2
+    assert "SOURCE" in result.stderr
+    assert "--url" not in result.stderr
