@@ -1,4 +1,4 @@
-"""What a node tells a peer about its data directory, and when two directories cannot belong to one cluster.
+"""Claims: a node's description of its data directory, and the checks that two directories share one history.
 
 A claim travels as the third field of `PING`, which earlier versions ignore. Both ends of a link evaluate the same pair
 of claims with the functions here, so they reach the same verdict.
@@ -94,7 +94,7 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def fork(one: Claim, other: Claim) -> str | None:
-    """Why two directories have different histories, without telling which is the right one; None if nothing shows."""
+    """Returns the evidence that two directories have different histories, or None. Either may be the right one."""
     if one.cluster and other.cluster and one.cluster != other.cluster:
         return "they belong to different clusters"
     for shard in sorted(one.applied.keys() & other.applied.keys()):
@@ -106,7 +106,7 @@ def fork(one: Claim, other: Claim) -> str | None:
 
 
 def outdated(claim: Claim, witness: Claim) -> str | None:
-    """Why the node that sent `witness` knows that the directory of `claim` is not its node's current one, or None."""
+    """Returns the evidence in `witness` that the directory of `claim` is not its node's current one, or None."""
     run = witness.your_run
     if run is not None and run.directory == claim.directory:
         return None if claim.includes(run) else "is an old copy: the node has run since the copy was made"

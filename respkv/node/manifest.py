@@ -82,7 +82,7 @@ def path_in(directory: Path) -> Path:
 
 
 def read(directory: Path) -> Manifest | None:
-    """The stored manifest; None if it is missing or corrupt. Raises NewerFormat."""
+    """Returns the stored manifest, or None if it is missing or corrupt. Raises NewerFormat."""
     file = path_in(directory)
     versioned = checkedfile.read(file, _Versioned)
     if versioned is None:
@@ -128,14 +128,14 @@ def _is_original(directory: Path, stored: Manifest) -> bool:
 
 
 def assigned(manifest: Manifest, topology: Topology, node: str) -> Manifest:
-    """`manifest` with the node id, members and replica placement of the configuration."""
+    """Returns `manifest` with the node id, members and replica placement of the configuration."""
     members = tuple(member.id for member in topology.nodes)
     placement = tuple(tuple(sorted(shard.replicas)) for shard in topology.shards)
     return replace(manifest, node=node, members=members, placement=placement)
 
 
 def inspect(directory: Path, topology: Topology, node: str) -> Manifest:
-    """The manifest with which `node` may open `directory`. Changes nothing.
+    """Returns the manifest with which `node` may open `directory`. Changes nothing.
 
     If the result names another node or other members than the configuration, the directory is a copy that may only be
     used if every node has the same one.
@@ -175,7 +175,7 @@ def inspect(directory: Path, topology: Topology, node: str) -> Manifest:
 
 
 def remedy_for(stored: Manifest) -> str:
-    """What an operator can do after the directory with the manifest `stored` has been refused."""
+    """Returns advice for the operator after the directory with the manifest `stored` has been refused."""
     if len(stored.members) == 1:
         return (
             "Its data is unchanged: start it without the [cluster] table. To join an existing cluster, move the"
@@ -211,7 +211,7 @@ def _describe(manifest: Manifest) -> str:
 
 
 def _detached(directory: Path, stored: Manifest, blank: Manifest) -> Manifest:
-    """The manifest for running a cluster node's data as a single node, which is only allowed for a copy."""
+    """Returns the manifest for running a cluster node's data as a single node, which is only allowed for a copy."""
     if _is_original(directory, stored):
         raise WrongDirectory(
             f"{directory} belongs to node {stored.node} of the cluster {', '.join(stored.members)}, but the"
@@ -248,7 +248,7 @@ def _has_run_as_another_node(directory: Path, stored: Manifest) -> bool:
 
 
 def _infer(directory: Path, blank: Manifest, *, replaces: bool) -> Manifest:
-    """A manifest for a directory without a usable one. `blank` is that of an empty directory.
+    """Infers a manifest for a directory without a usable one. `blank` is that of an empty directory.
 
     With `replaces`, the directory gets a new id, and peers accept it whichever directory they remember.
     """
@@ -266,7 +266,7 @@ def _infer(directory: Path, blank: Manifest, *, replaces: bool) -> Manifest:
 
 
 def _as_met(manifest: Manifest, met: dict[int, set[str]]) -> Manifest:
-    """`manifest`, corrected where it contradicts the peers that the journal has met as replicas of each shard.
+    """Returns `manifest`, corrected where it contradicts the peers that the journal has met as replicas of each shard.
 
     A node never meets itself, and a voter has met more than half of the other replicas. One unmet replica is always
     tolerated, because an introduction can be missed.

@@ -11,7 +11,7 @@ pairwise (`respkv.node.claims`), so a restarting node needs no more peers than R
 | the directory is a copy of another node's    | the node waits, and stops unless every node has an identical copy |
 
 *Empty directories.* With one or two replicas per shard, an empty directory cannot be refilled, and it would found its
-shards anew. Its replicas are therefore suspended until every peer has recorded it, and the node stops if a peer
+shards again. Its replicas are therefore suspended until every peer has recorded it, and the node stops if a peer
 remembers another directory. With one replica, the operator can override this with `manifest.ACCEPT_DATA_LOSS`.
 
 *Restore.* If all logs are identical no node knows of a write that another lacks, so the copies may vote. They first

@@ -493,8 +493,8 @@ def check(directory: Path) -> tuple[list[Finding], dict[int, int]]:
         return [Finding(directory, 0, "damage", "the journal's segments are missing")], {}
     try:
         logs, torn = read_logs(directory)
-    except JournalCorrupt as damage:
-        return [Finding(damage.file, damage.offset, "damage", damage.detail)], {}
+    except JournalCorrupt as error:
+        return [Finding(error.file, error.offset, "damage", error.detail)], {}
     findings = [
         Finding(directory, 0, "damage", f"shard {shard_log.shard}: entries up to {shard_log.base_index} are missing")
         for shard_log in logs.values()
