@@ -35,7 +35,7 @@ class CollectionOps(WriteTxn):
 
         Raises:
             RespError: WRONGTYPE, the key holds another type.
-            InDoubt: only a write transaction can answer this read (`respkv.keyspace.values`).
+            ReadNeedsLog: only a write transaction can answer this read (`respkv.keyspace.values`).
             Damaged: the collection is corrupt.
         """
         root = self._root(key, whole=whole)

@@ -194,7 +194,7 @@ class Pages:
         """The root page of the collection stored under `key`; None if there is none.
 
         Raises:
-            InDoubt: the collection has changes that are not applied yet.
+            ReadNeedsLog: the collection has changes that are not applied yet.
             Damaged: its records are corrupt.
         """
         engine = self._engine

@@ -33,7 +33,7 @@ def without_expired(db: CollectionOwner, key: bytes, root: Page) -> Page | None:
     """Removes the expired fields of the hash under `key`. Returns its root, or None if no field is left.
 
     Raises:
-        InDoubt: no write transaction is open.
+        ReadNeedsLog: no write transaction is open.
     """
     if db.batch is None:
         raise ReadNeedsLog

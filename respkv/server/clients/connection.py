@@ -113,6 +113,7 @@ class Connection(asyncio.Protocol):
         self._registry = registry
         self._access = access
         self.session = Session(cluster_view=cluster_view, user=access.initial_user(), authenticated=access.open)
+        self._limits = limits
         self.parser = Parser(limits, authenticated=self.session.authenticated)
         self.reply_queue = ReplyQueue()
         self.flow = FlowControl()
@@ -201,6 +202,9 @@ class Connection(asyncio.Protocol):
         flow = self.flow
         if flow.reasons:
             flow.defer(commands)
+            if flow.read_ahead_bytes > self._limits.query_buffer_bytes:
+                log.warning("client_query_buffer_limit", client=self.session.id, bytes=flow.read_ahead_bytes)
+                self.abort()
         elif commands:
             self._execute(commands, size)
             if self.flow.reasons and not self.reply_queue:  # no batch is in flight whose completion would resume

@@ -24,13 +24,15 @@ class FlowControl:
     Attributes:
         reasons: the set of pause reasons; 0 while the connection reads and executes normally.
         backlog: commands that were parsed but cannot be executed yet.
+        read_ahead_bytes: the size of the input that has arrived behind the blocked command, if there is one.
     """
 
-    __slots__ = ("_reads_ahead", "backlog", "reasons", "transport")
+    __slots__ = ("_reads_ahead", "backlog", "read_ahead_bytes", "reasons", "transport")
 
     def __init__(self) -> None:
         self.reasons = 0
         self.backlog: list[list[bytes]] = []
+        self.read_ahead_bytes = 0
         self.transport: asyncio.Transport | None = None
         self._reads_ahead = False
 
@@ -46,8 +48,10 @@ class FlowControl:
         The connection stays `BUSY` until `Connection.resume` runs, which happens when its next batch completes.
         """
         self.reasons &= ~reason
-        if reason & HELD:
-            self._reads_ahead = False
+        if reason & HELD and self._reads_ahead:
+            self._reads_ahead, self.read_ahead_bytes = False, 0
+            if self.transport is not None:
+                self.transport.pause_reading()
 
     def resume_reading(self) -> None:
         """Ends the pause if `BUSY` is its only remaining reason."""
@@ -64,5 +68,7 @@ class FlowControl:
     def defer(self, commands: list[list[bytes]]) -> None:
         """Appends commands that arrived during a pause to the backlog."""
         self.backlog += commands
-        if self._reads_ahead and len(self.backlog) > READ_AHEAD_COMMANDS and self.transport is not None:
-            self.transport.pause_reading()
+        if self._reads_ahead:
+            self.read_ahead_bytes += sum(sum(map(len, args)) for args in commands)
+            if len(self.backlog) > READ_AHEAD_COMMANDS and self.transport is not None:
+                self.transport.pause_reading()

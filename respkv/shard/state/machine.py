@@ -181,7 +181,7 @@ class Machine:
         """Executes a read-only command and returns its reply.
 
         Raises:
-            InDoubt: the command must go through the log. With `stale`, an expired key does not cause this.
+            ReadNeedsLog: the command must go through the log. With `stale`, an expired key does not cause this.
         """
         db = self.db
         db.now_ms = self.time.now_ms()
@@ -208,7 +208,7 @@ class Machine:
         Calls with the same `now` (from `Clock`) see the same shard time.
 
         Raises:
-            InDoubt: the command must go through the log.
+            ReadNeedsLog: the command must go through the log.
             RespError: the command failed.
         """
         db = self.db
