@@ -162,7 +162,7 @@ FOUND_BY: dict[str, int] = {
     "served_by_two_leaders": 8,
     "old_copies_accepted": 1,
     "owner_ignored": 0,
-    "waiters_not_registered_again": 2,
+    "waiters_not_registered_again": 5,
 }
 
 
