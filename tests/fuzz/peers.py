@@ -34,14 +34,14 @@ from respkv.raft.log import VoterStatus
 from respkv.reply import NULL_ARRAY, OK, LargeBulk, OrderedSet, Pairs, RespError, Simple, Verbatim
 from respkv.resp.encoder import encode as encode_reply
 from respkv.server.auth.access import Access
-from respkv.server.auth.users import USERS_HAVE, USERS_TELL, SharedUsers
+from respkv.server.auth.users import USERS_ACK, USERS_RECORD, SharedUsers
 from respkv.server.events import peer_messages as news
 from respkv.server.events.changes import Feed
 from respkv.server.events.channels import Channels
 from respkv.server.events.notify import Notifier
 from respkv.server.events.pubsub import Messaging
 from respkv.server.events.tracking import Tracker, Tracking
-from respkv.server.host.acks import ACKS_ASK, ACKS_HINT, ACKS_TELL, Acks
+from respkv.server.host.acks import ACKS_NOT_LEADER, ACKS_REQUEST, ACKS_RESPONSE, Acks
 from respkv.server.host.endpoints import ANNOUNCE, Endpoints
 from respkv.server.limits.eviction import SHARD_FULL, Evictor
 from respkv.server.limits.pause import Pause
@@ -315,13 +315,13 @@ def proposers_message(rng: Random, replica: Replica, requests: list[int]) -> lis
             [messages.READ_DONE, 0, request, 0, [LargeBulk(4, [])], [b"ab", b"cd"]],
             [messages.FORWARD_LONG, 0, 1, term, long_runs, [b"lo", b"ng"]],
             [messages.LATER, 0, request, 1 << 20],
-            [ACKS_ASK, 0, 1, rng.choice((0, 5))],
-            [ACKS_TELL, 0, 1, 5, 2],
-            [ACKS_HINT, 0, 1, rng.choice((None, ("n2", term)))],
+            [ACKS_REQUEST, 0, 1, rng.choice((0, 5))],
+            [ACKS_RESPONSE, 0, 1, 5, 2],
+            [ACKS_NOT_LEADER, 0, 1, rng.choice((None, ("n2", term)))],
             [SHARD_FULL, 0, rng.random() < 0.5],
             [ANNOUNCE, 0, rng.choice(("", "10.0.0.9")), rng.choice((0, 7001)), rng.choice(("", "n2.example"))],
-            [USERS_TELL, 0, rng.randrange(9), rng.choice((b"", b"user a on >x ~k* (+get &c)\nuser default off\n"))],
-            [USERS_HAVE, 0, rng.randrange(9)],
+            [USERS_RECORD, 0, rng.randrange(9), rng.choice((b"", b"user a on >x ~k* (+get &c)\nuser default off\n"))],
+            [USERS_ACK, 0, rng.randrange(9)],
         )
     )
 
@@ -401,9 +401,9 @@ def news_message(rng: Random) -> list[Any]:
     return rng.choice(
         (
             [news.PUBLISH, 0, 1, bool(rng.randrange(2)), b"c", some_bytes(rng)],
-            [news.ASK, 0, 1, rng.randrange(10), rng.choice(([], [b"c"], [b"*", b"c"]))],
+            [news.PUBSUB_QUERY, 0, 1, rng.randrange(10), rng.choice(([], [b"c"], [b"*", b"c"]))],
             [news.RESPONSE, 0, rng.randrange(3), [1, 2], [b"c"]],
-            [news.WANTS, 0, rng.randrange(1 << 16), bool(rng.randrange(2))],
+            [news.EVENT_SUBSCRIPTION, 0, rng.randrange(1 << 16), bool(rng.randrange(2))],
             [news.EVENTS, 0, [[1 << rng.randrange(16), b"set", key]]],
             [news.CHANGED, 0, rng.randrange(9), rng.randrange(2), bool(rng.randrange(2)), [[key, mark]]],
             [news.PAUSE, 0, 1, rng.randrange(2), bool(rng.randrange(2))],
@@ -456,11 +456,11 @@ class FuzzedNode:
             self.evictor.receive(peer, received)
         elif received[0] == ANNOUNCE:
             self.endpoints.receive(peer, received)
-        elif received[0] in {USERS_TELL, USERS_HAVE}:
+        elif received[0] in {USERS_RECORD, USERS_ACK}:
             self.shared_users.receive(peer, received)
         elif received[0] >= news.PUBLISH:
             self.talk.news.receive(peer, received)
-        elif received[0] >= ACKS_ASK:
+        elif received[0] >= ACKS_REQUEST:
             self.acks.receive(peer, received)
         else:
             self.replica.proposer.receive(peer, received)

@@ -13,7 +13,7 @@ from respkv.config.limits import Limit, OutputLimits, output_limits
 from respkv.net.schema import BadMessage
 from respkv.raft.group import Clock
 from respkv.server.events.outbox import Outbox
-from respkv.server.events.peer_messages import PUBLISH, RESPONSE, RESPONSE_TIMEOUT_S, PeerMessages
+from respkv.server.events.peer_messages import PUBLISH, RESPONSE, RESPONSE_TIMEOUT_S, PeerMessages, Publish, Response
 from tests.support.running import Wire, eventually, respkv
 
 
@@ -126,17 +126,17 @@ def test_a_request_completes_when_all_peers_reply_disconnect_or_time_out(monkeyp
     monkeypatch.setattr(Clock, "now", lambda: now)
     peers, answers = Peers(), []
     news = PeerMessages(peers)  # type: ignore[arg-type]
-    news.ask(PUBLISH, (False, b"c", b"m"), answers.append)
+    news.request_all(lambda request: Publish(0, request, False, b"c", b"m"), answers.append)
     request = peers.sent[0][1][2]
     assert peers.sent == [(name, (PUBLISH, 0, request, False, b"c", b"m")) for name in ("a", "b")]
     news.receive("a", [RESPONSE, 0, request, [2], []])
     news.receive("a", [RESPONSE, 0, request, [9], []])  # a duplicate reply
     assert answers == []
     news.link_down("b")
-    assert answers == [[([2], [])]]
+    assert answers == [[Response(0, request, [2], [])]]
     news.receive("b", [RESPONSE, 0, request, [1], []])  # too late
 
-    news.ask(PUBLISH, (False, b"c", b"m"), answers.append)
+    news.request_all(lambda request: Publish(0, request, False, b"c", b"m"), answers.append)
     now += RESPONSE_TIMEOUT_S
     news.tick()
     assert answers[1:] == [[]]

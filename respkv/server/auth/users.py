@@ -6,10 +6,7 @@ they retry from the winning version. Changes are therefore linearizable among th
 With `appendfsync everysec` or `no`, shard 0 can lose a version that a node still has. The next change then replaces
 shard 0's record with a version higher than both.
 
-| kind         | fields after (kind, shard) | purpose                                                                  |
-| ------------ | -------------------------- | ------------------------------------------------------------------------ |
-| `USERS_TELL` | version, content           | sends the record, on a new version or a new link                         |
-| `USERS_HAVE` | version                    | confirms the version that the sender enforces, as `USERS_TELL` also does |
+Nodes exchange `UsersRecord` and `UsersAck` messages. Both confirm the version that the sender enforces.
 
 A change is acknowledged when this node enforces it and all connected peers have confirmed that they do. A disconnected
 node enforces it as soon as it connects to any node that does, or applies the entry to its own replica of shard 0. A
@@ -37,7 +34,7 @@ from respkv.commands.core.table import Growth
 from respkv.fileio.checksum import crc32
 from respkv.fileio.disk import Disk, replace_file
 from respkv.keyspace.system import NONE, USERS, SystemRecord, pack, unpack
-from respkv.net.schema import Count, Shape, require
+from respkv.net.schema import Count, Message, parse_message
 from respkv.raft.log import VoterStatus
 from respkv.reply import Reply, RespError
 from respkv.server.auth.access import Access
@@ -53,8 +50,8 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger()
 
-USERS_TELL = 40
-USERS_HAVE = 41
+USERS_RECORD: Final = 40
+USERS_ACK: Final = 41
 
 SHARD: Final = 0
 _CRC_BYTES: Final = 4
@@ -64,16 +61,20 @@ Edit = Callable[[Users], tuple[Users, Reply]]
 """Returns the new users and the reply, or raises RespError. Returns the same `Users` object if nothing changes."""
 
 
-class Tell(Shape):
+class UsersRecord(Message, tag=USERS_RECORD):
+    """The users record that the sender enforces. It is sent on a new version or a new link."""
+
     version: Count
     content: bytes
 
 
-class Have(Shape):
+class UsersAck(Message, tag=USERS_ACK):
+    """Confirms the version that the sender enforces to a peer that already has the record."""
+
     version: Count
 
 
-SHAPES: Final[dict[int, type[Shape]]] = {USERS_TELL: Tell, USERS_HAVE: Have}
+SHAPES: Final[dict[int, type[UsersRecord | UsersAck]]] = {USERS_RECORD: UsersRecord, USERS_ACK: UsersAck}
 
 
 class SharedUsers:
@@ -239,8 +240,9 @@ class SharedUsers:
         """Sends `peer` the enforced version, with the record itself if the peer may not have it."""
         if self._access.known and self._is_durable:
             record = self._access.record
-            told = self._version_of(peer) >= record.version
-            self._peers.send(peer, (USERS_HAVE, SHARD, record.version) if told else (USERS_TELL, SHARD, *record))
+            has_record = self._version_of(peer) >= record.version
+            message = UsersAck(SHARD, record.version) if has_record else UsersRecord(SHARD, *record)
+            self._peers.send(peer, message.wire())
 
     def link_up(self, peer: str) -> None:
         self._peer_versions.pop(peer, None)
@@ -250,17 +252,16 @@ class SharedUsers:
         self._peer_versions.pop(peer, None)
         self._progress.set()
 
-    def receive(self, peer: str, message: Any) -> None:
+    def receive(self, peer: str, wire: Any) -> None:
         """Handles a peer's record or confirmation. Raises BadMessage, on which the caller must close the link."""
-        require(message, SHAPES)
-        kind, _, version, *content = message
-        self._peer_versions[peer] = version
+        message = parse_message(wire, SHAPES)
+        self._peer_versions[peer] = message.version
         self._progress.set()
-        if kind == USERS_TELL:
-            told = SystemRecord(version, *content)
-            self._on_record(told)
+        if isinstance(message, UsersRecord):
+            received = SystemRecord(message.version, message.content)
+            self._on_record(received)
             self._mark_known()
-            if told < self._access.record:
+            if received < self._access.record:
                 self._peer_versions.pop(peer, None)  # so that the peer is sent the full record
             self._announce(peer)
 

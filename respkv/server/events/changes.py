@@ -1,8 +1,8 @@
 """The feed of changed keys, from each shard's leader to the nodes whose clients use client-side caching.
 
-A node with such clients subscribes with `WANTS`. Each leader then sends it the keys of every applied entry, in order,
-and a heartbeat (`CHANGED` without keys) ten times per second. Messages carry the leader's term and a generation, which
-increases when a message for that node was dropped or the node unsubscribed.
+A node with such clients sends an `EventSubscription`. Each leader then sends it the keys of every applied entry, in
+order, and a heartbeat (`Changed` without keys) ten times per second. Messages carry the leader's term and a generation,
+which increases when a message for that node was dropped or the node unsubscribed.
 
 `Tracking.invalidate_shard` invalidates a shard's cached keys whenever changes may have been missed:
 - the link to the node that sent them broke;
@@ -18,10 +18,10 @@ is in flight, and for about `SILENT_S` longer if this node is cut off from the l
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final
 
 from respkv.raft.group import Clock
-from respkv.server.events.peer_messages import CHANGED, PeerMessages
+from respkv.server.events.peer_messages import Changed, PeerMessages
 from respkv.server.events.tracking import Tracking
 from respkv.shard.handle import ShardHandle
 
@@ -56,7 +56,7 @@ class Feed:
         self._received_at = [float("-inf")] * len(proposers)
         self._ready: list[tuple[float, Callable[[], None]]] = []  # deadline and callback of each `when_ready`
         self._needed_at = float("-inf")
-        peer_messages.handlers[CHANGED] = self._on_changed
+        peer_messages.register(Changed, self._on_changed)
 
     @property
     def active(self) -> bool:
@@ -75,7 +75,7 @@ class Feed:
 
     def _send(self, peer: str, shard: int, term: int, keys: list[tuple[bytes, bytes]], whole: bool) -> None:
         generation = self._generations.get((peer, shard), 0)
-        if not self._peer_messages.send(peer, (CHANGED, shard, term, generation, whole, keys)):
+        if not self._peer_messages.send(peer, Changed(shard, term, generation, whole, keys)):
             self._advance_generation(peer, shard)
 
     def _advance_generation(self, peer: str, shard: int) -> None:
@@ -127,12 +127,11 @@ class Feed:
             self._tracking.invalidate_shard(shard)
             self._call_ready()
 
-    def _on_changed(self, peer: str, message: list[Any]) -> None:
-        _, shard, term, generation, whole, keys = message
-        known = self._sources[shard]
-        if self.caches and (known is None or term >= known[1]):
-            self._note_source(shard, (peer, term, generation))
-            self._tracking.changed(shard, keys, whole=whole)
+    def _on_changed(self, peer: str, message: Changed) -> None:
+        known = self._sources[message.shard]
+        if self.caches and (known is None or message.term >= known[1]):
+            self._note_source(message.shard, (peer, message.term, message.generation))
+            self._tracking.changed(message.shard, message.keys, whole=message.flushed)
 
     def _drop_source(self, shard: int) -> None:
         self._sources[shard] = None

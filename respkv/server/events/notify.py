@@ -11,14 +11,14 @@ Observers are attached only while some node wants events or has clients that use
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final
 
 from respkv.config.events import KEYEVENT, KEYSPACE, events_mask
 from respkv.keyspace.events import MISS, Event, Observer
 from respkv.keyspace.system import client_key
 from respkv.server.events.changes import Feed
 from respkv.server.events.channels import Channels
-from respkv.server.events.peer_messages import EVENTS, WANTS, PeerMessages
+from respkv.server.events.peer_messages import Events, EventSubscription, PeerMessages
 from respkv.shard.handle import ShardHandle
 
 _CLASSES: Final = ~(KEYSPACE | KEYEVENT)
@@ -74,8 +74,8 @@ class Notifier:
             (proposer, ShardObserver(proposer, self, feed)) for proposer in proposers if proposer.group is not None
         ]
         feed.wants_changed = self._wants_changed
-        peer_messages.handlers[WANTS] = self._on_wants
-        peer_messages.handlers[EVENTS] = self._on_events
+        peer_messages.register(EventSubscription, self._on_subscription)
+        peer_messages.register(Events, self._on_events)
 
     def configure(self, text: str) -> None:
         """Applies a new value of `notify-keyspace-events`."""
@@ -87,20 +87,20 @@ class Notifier:
 
     def _wants_changed(self) -> None:
         for peer in self._peer_messages.peers:
-            self._send_wants(peer)
+            self._send_subscription(peer)
         self._update_observers()
 
-    def _send_wants(self, peer: str) -> None:
-        self._peer_messages.send(peer, (WANTS, 0, self._mask & _CLASSES, self._feed.caches))
+    def _send_subscription(self, peer: str) -> None:
+        self._peer_messages.send(peer, EventSubscription(0, self._mask & _CLASSES, self._feed.caches))
 
-    def _on_wants(self, peer: str, message: list[Any]) -> None:
-        self._peer_masks[peer] = message[2]
-        self._feed.watched_by(peer, message[3])
+    def _on_subscription(self, peer: str, message: EventSubscription) -> None:
+        self._peer_masks[peer] = message.classes
+        self._feed.watched_by(peer, message.changed_keys)
         self._update_observers()
 
     def link_up(self, peer: str) -> None:
         if self._mask or self._feed.caches:
-            self._send_wants(peer)
+            self._send_subscription(peer)
 
     def link_down(self, peer: str) -> None:
         self._peer_masks.pop(peer, None)
@@ -124,10 +124,10 @@ class Notifier:
         for peer, mask in self._peer_masks.items():
             wanted = [event for event in events if event[0] & mask]
             if wanted:
-                self._peer_messages.send(peer, (EVENTS, shard, wanted))
+                self._peer_messages.send(peer, Events(shard, wanted))
 
-    def _on_events(self, peer: str, message: list[Any]) -> None:
-        self._deliver(message[2], standalone_only=True)
+    def _on_events(self, peer: str, message: Events) -> None:
+        self._deliver(message.events, standalone_only=True)
 
     def _deliver(self, events: list[Event], *, standalone_only: bool) -> None:
         mask, deliver = self._mask, self._channels.deliver

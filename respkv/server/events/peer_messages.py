@@ -1,19 +1,9 @@
 """Peer messages for pub/sub, keyspace events, cache invalidation and CLIENT PAUSE.
 
-| kind       | fields after (kind, shard)                                               | response   |
-| ---------- | ------------------------------------------------------------------------ | ---------- |
-| `PUBLISH`  | request, whether it is a shard channel, channel, message                 | `RESPONSE` |
-| `ASK`      | request, subscription kind (plus `COUNTS` for subscriber counts), names  | `RESPONSE` |
-| `PAUSE`    | request, milliseconds (0 ends the pause), whether it covers all commands | `RESPONSE` |
-| `RESPONSE` | request, numbers, names                                                  | none       |
-| `WANTS`    | event classes that the sender wants, whether it wants changed keys       | none       |
-| `EVENTS`   | (class, event, key)...                                                   | none       |
-| `CHANGED`  | term, generation, whether the shard was flushed, (key, writer's mark)... | none       |
-
 `shard` is 0 where it does not apply. Delivery is at most once, and in order per sender. A message is lost if the link
-is down, and is dropped if more than `PEER_BYTES_MAX` are already queued for the peer (`dropped` counts these; `WANTS`
-is exempt). A request to several nodes completes when each has responded or lost its link, or after a timeout, by
-default `RESPONSE_TIMEOUT_S`.
+is down, and is dropped if more than `PEER_BYTES_MAX` are already queued for the peer (`dropped` counts these;
+`EventSubscription` is exempt). A `Request` goes to all connected peers. It completes when each has sent a `Response` or
+lost its link, or after a timeout, by default `RESPONSE_TIMEOUT_S`.
 """
 
 from __future__ import annotations
@@ -21,12 +11,12 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
 import msgspec
 import structlog
 
-from respkv.net.schema import Count, Shape, require
+from respkv.net.schema import Count, Message, parse_message
 from respkv.raft.group import Clock
 
 if TYPE_CHECKING:
@@ -34,67 +24,99 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger()
 
-PUBLISH = 50
-ASK = 51
-RESPONSE = 52
-WANTS = 53
-EVENTS = 54
-CHANGED = 55
-PAUSE = 56
+PUBLISH: Final = 50
+PUBSUB_QUERY: Final = 51
+RESPONSE: Final = 52
+EVENT_SUBSCRIPTION: Final = 53
+EVENTS: Final = 54
+CHANGED: Final = 55
+PAUSE: Final = 56
 
 PEER_BYTES_MAX = 64 << 20
 RESPONSE_TIMEOUT_S = 0.5
 _LOG_INTERVAL_S = 1.0
 
-
-class Publish(Shape):
-    request: Count
-    sharded: bool
-    channel: bytes
-    message: bytes
+_EventMask = Annotated[int, msgspec.Meta(ge=0, lt=1 << 16)]
+_M = TypeVar("_M", bound=Message)
 
 
-class Ask(Shape):
-    request: Count
-    what: Count
-    names: list[bytes]
+class Response(Message, tag=RESPONSE):
+    """The response to the `Request` with the id `request`. Each type of request defines `numbers` and `names`."""
 
-
-class ResponseMessage(Shape):
     request: Count
     numbers: list[Count]
     names: list[bytes]
 
 
-class Wants(Shape):
-    events: Annotated[int, msgspec.Meta(ge=0, lt=1 << 16)]
-    caches: bool
+class Request(Message):
+    """The base of the messages that get a `Response`. `request` is an id that the sender chooses."""
 
-
-class Events(Shape):
-    events: list[tuple[Annotated[int, msgspec.Meta(ge=0, lt=1 << 16)], bytes, bytes]]
-
-
-class Changed(Shape):
-    term: Count
-    generation: Count
-    whole: bool
-    keys: list[tuple[bytes, bytes]]
-
-
-class Pause(Shape):
     request: Count
+
+    def response(self, *, numbers: Sequence[int] = (), names: Sequence[bytes] = ()) -> Response:
+        return Response(0, self.request, list(numbers), list(names))
+
+
+class Publish(Request, tag=PUBLISH):
+    """A message for the subscribers of a channel or shard channel. The response has the number of deliveries."""
+
+    sharded: bool
+    channel: bytes
+    payload: bytes
+
+
+class PubsubQuery(Request, tag=PUBSUB_QUERY):
+    """A PUBSUB query about the receiver's subscribers.
+
+    If `query` is a subscription kind, the response has the subscribed names that match the optional pattern in `names`.
+    If it is a kind plus `respkv.server.events.pubsub.COUNTS`, the response has the subscriber count of each of `names`.
+    """
+
+    query: Count
+    names: list[bytes]
+
+
+class PauseRequest(Request, tag=PAUSE):
+    """Pauses writes, or all commands if `everything`, for `milliseconds`; 0 ends the pause. The response is empty."""
+
     milliseconds: Count
     everything: bool
 
 
-SHAPES: Final[dict[int, type[Shape]]] = {
-    PUBLISH: Publish, ASK: Ask, RESPONSE: ResponseMessage, WANTS: Wants, EVENTS: Events, CHANGED: Changed, PAUSE: Pause,
-}  # fmt: skip
+class EventSubscription(Message, tag=EVENT_SUBSCRIPTION):
+    """The keyspace event classes that the sender subscribes to, and whether it subscribes to `Changed` messages."""
 
-Response = tuple[list[int], list[bytes]]
-Handler = Callable[[str, list[Any]], Response | None]
-"""Handles a message from a peer, and returns the response if the message has one."""
+    classes: _EventMask
+    changed_keys: bool
+
+
+class Events(Message, tag=EVENTS):
+    """Keyspace events from a shard's leader, each as (class, event name, key)."""
+
+    events: list[tuple[_EventMask, bytes, bytes]]
+
+
+class Changed(Message, tag=CHANGED):
+    """Cache invalidations from a shard's leader, each as (key, writer's mark). An empty one is a heartbeat.
+
+    `generation` increases when the receiver may have missed a message. `flushed` means that the shard was flushed.
+    """
+
+    term: Count
+    generation: Count
+    flushed: bool
+    keys: list[tuple[bytes, bytes]]
+
+
+SHAPES: Final[dict[int, type[Message]]] = {
+    PUBLISH: Publish,
+    PUBSUB_QUERY: PubsubQuery,
+    RESPONSE: Response,
+    EVENT_SUBSCRIPTION: EventSubscription,
+    EVENTS: Events,
+    CHANGED: Changed,
+    PAUSE: PauseRequest,
+}
 
 
 class _PendingRequest:
@@ -108,11 +130,11 @@ class _PendingRequest:
 
 
 class PeerMessages:
-    """Sends and receives these messages over one node's peer links. `handlers` maps each kind to its handler."""
+    """Sends and receives these messages over one node's peer links."""
 
     def __init__(self, peers: Peers) -> None:
-        self.handlers: dict[int, Handler] = {}
         self.dropped = 0
+        self._handlers: dict[type[Message], Callable[[str, Any], Response | None]] = {}
         self._peers = peers
         self._request_ids = itertools.count(1)
         self._pending: dict[int, _PendingRequest] = {}
@@ -123,47 +145,49 @@ class PeerMessages:
         """The names of the connected peers."""
         return list(self._peers.links)
 
-    def send(self, peer: str, message: tuple[Any, ...]) -> bool:
+    def register(self, message_type: type[_M], handler: Callable[[str, _M], Response | None]) -> None:
+        """Routes messages of this type to `handler`, which also gets the sender and responds if it is a `Request`."""
+        self._handlers[message_type] = handler
+
+    def send(self, peer: str, message: Message) -> bool:
         """Sends `message` to `peer`. Returns False if it was dropped or the link is down."""
-        if message[0] != WANTS and self._peers.waiting_bytes(peer) > PEER_BYTES_MAX:
+        if not isinstance(message, EventSubscription) and self._peers.waiting_bytes(peer) > PEER_BYTES_MAX:
             self.dropped += 1
             if Clock.now() - self._logged_at > _LOG_INTERVAL_S:
                 self._logged_at = Clock.now()
                 log.warning("messages_dropped", peer=peer, dropped=self.dropped)
             return False
-        return self._peers.send(peer, message)
+        return self._peers.send(peer, message.wire())
 
-    def ask(
+    def request_all(
         self,
-        kind: int,
-        fields: tuple[Any, ...],
+        build: Callable[[int], Request],
         done: Callable[[list[Response]], None],
-        within_s: float = RESPONSE_TIMEOUT_S,
+        timeout_s: float = RESPONSE_TIMEOUT_S,
     ) -> None:
-        """Sends a request to all connected peers, and later calls `done` with the responses that arrived in time."""
-        request = next(self._request_ids)
-        asked = {peer for peer in self.peers if self.send(peer, (kind, 0, request, *fields))}
-        if asked:
-            self._pending[request] = _PendingRequest(asked, Clock.now() + within_s, done)
+        """Sends `build(request id)` to all connected peers, and later calls `done` with the timely responses."""
+        message = build(next(self._request_ids))
+        waiting = {peer for peer in self.peers if self.send(peer, message)}
+        if waiting:
+            self._pending[message.request] = _PendingRequest(waiting, Clock.now() + timeout_s, done)
         else:
             asyncio.get_running_loop().call_soon(done, [])
 
-    def receive(self, peer: str, message: list[Any]) -> None:
+    def receive(self, peer: str, wire: Any) -> None:
         """Handles a message from `peer`. Raises BadMessage, on which the caller must close the link."""
-        require(message, SHAPES)
-        kind = message[0]
-        if kind == RESPONSE:
-            self._on_response(peer, message[2], (message[3], message[4]))
+        message = parse_message(wire, SHAPES)
+        if isinstance(message, Response):
+            self._on_response(peer, message)
             return
-        response = self.handlers[kind](peer, message)
+        response = self._handlers[type(message)](peer, message)
         if response is not None:
-            self.send(peer, (RESPONSE, 0, message[2], *response))
+            self.send(peer, response)
 
-    def _on_response(self, peer: str, request: int, response: Response) -> None:
-        pending = self._pending.get(request)
+    def _on_response(self, peer: str, response: Response) -> None:
+        pending = self._pending.get(response.request)
         if pending is not None and peer in pending.waiting:
             pending.responses.append(response)
-            self._stop_waiting_for(request, pending, peer)
+            self._stop_waiting_for(response.request, pending, peer)
 
     def _stop_waiting_for(self, request: int, pending: _PendingRequest, peer: str) -> None:
         pending.waiting.discard(peer)

@@ -10,13 +10,13 @@ In the cluster view, PUBSUB queries cover only the local node, so that clients c
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final
 
 from respkv.server.events.channels import Channels
-from respkv.server.events.peer_messages import ASK, PUBLISH, PeerMessages, Response
+from respkv.server.events.peer_messages import PeerMessages, Publish, PubsubQuery, Response
 from respkv.server.session.subscriptions import CHANNEL, KINDS, SHARD_CHANNEL
 
-COUNTS: Final = 4  # added to a subscription kind in an `ASK` to request the subscriber count of each name
+COUNTS: Final = 4  # added to a subscription kind in a `PubsubQuery` to request the subscriber count of each name
 _COUNTED: Final = {COUNTS + kind: kind for kind in (CHANNEL, SHARD_CHANNEL)}
 
 
@@ -26,8 +26,8 @@ class Messaging:
     def __init__(self, channels: Channels, peer_messages: PeerMessages) -> None:
         self._channels = channels
         self._peer_messages = peer_messages
-        peer_messages.handlers[PUBLISH] = self._on_publish
-        peer_messages.handlers[ASK] = self._on_ask
+        peer_messages.register(Publish, self._on_publish)
+        peer_messages.register(PubsubQuery, self._on_query)
 
     @property
     def alone(self) -> bool:
@@ -36,14 +36,17 @@ class Messaging:
 
     def publish_elsewhere(self, channel: bytes, message: bytes, *, sharded: bool, done: Callable[[int], None]) -> None:
         """Publishes a message on all peers, and calls `done` with the number of deliveries."""
-        self._peer_messages.ask(
-            PUBLISH, (sharded, channel, message), lambda answers: done(sum(sum(numbers) for numbers, _ in answers))
+        self._peer_messages.request_all(
+            lambda request: Publish(0, request, sharded, channel, message),
+            lambda responses: done(sum(sum(response.numbers) for response in responses)),
         )
 
     def names_elsewhere(self, kind: int, pattern: bytes | None, done: Callable[[set[bytes]], None]) -> None:
         """Calls `done` with the names of `kind` that have subscribers on any peer and match `pattern`."""
-        fields = (kind, [] if pattern is None else [pattern])
-        self._peer_messages.ask(ASK, fields, lambda answers: done({name for _, names in answers for name in names}))
+        self._peer_messages.request_all(
+            lambda request: PubsubQuery(0, request, kind, [] if pattern is None else [pattern]),
+            lambda responses: done({name for response in responses for name in response.names}),
+        )
 
     def counts(self, kind: int, names: Sequence[bytes]) -> list[int]:
         """Returns the number of local subscribers of each of `names`."""
@@ -52,20 +55,20 @@ class Messaging:
     def counts_elsewhere(self, kind: int, names: Sequence[bytes], done: Callable[[list[int]], None]) -> None:
         """Calls `done` with the number of subscribers of each of `names`, summed over all peers."""
 
-        def add_up(answers: list[Response]) -> None:
-            columns = [numbers for numbers, _ in answers if len(numbers) == len(names)]
+        def add_up(responses: list[Response]) -> None:
+            columns = [response.numbers for response in responses if len(response.numbers) == len(names)]
             done([sum(column[at] for column in columns) for at in range(len(names))])
 
-        self._peer_messages.ask(ASK, (COUNTS + kind, list(names)), add_up)
+        self._peer_messages.request_all(lambda request: PubsubQuery(0, request, COUNTS + kind, list(names)), add_up)
 
-    def _on_publish(self, peer: str, message: list[Any]) -> Response:
-        _, _, _, sharded, channel, content = message
-        return [self._channels.deliver(channel, content, sharded=sharded)], []
+    def _on_publish(self, peer: str, message: Publish) -> Response:
+        deliveries = self._channels.deliver(message.channel, message.payload, sharded=message.sharded)
+        return message.response(numbers=[deliveries])
 
-    def _on_ask(self, peer: str, message: list[Any]) -> Response:
-        _, _, _, what, names = message
-        if what in _COUNTED:
-            return self.counts(_COUNTED[what], names), []
-        if what in KINDS:
-            return [], self._channels.active(what, names[0] if names else None)
-        return [], []
+    def _on_query(self, peer: str, message: PubsubQuery) -> Response:
+        query, names = message.query, message.names
+        if query in _COUNTED:
+            return message.response(numbers=self.counts(_COUNTED[query], names))
+        if query in KINDS:
+            return message.response(names=self._channels.active(query, names[0] if names else None))
+        return message.response()

@@ -1,14 +1,7 @@
 """Counts the followers that have acknowledged a shard's log, for WAIT and WAITAOF.
 
-Only a leader knows its followers' progress, so a node queries the leaders of the shards that it does not lead:
-
-| kind        | fields after (kind, shard)                                                            |
-| ----------- | ------------------------------------------------------------------------------------- |
-| `ACKS_ASK`  | request, index (0 for the leader's last entry)                                        |
-| `ACKS_TELL` | request, index, number of followers that have it as durably as `appendfsync` requires |
-| `ACKS_HINT` | request, (leader, term) or None; sent by a node that is not the leader                |
-
-A query that gets no response within `ASK_S` counts as zero followers, and is retried.
+Only a leader knows its followers' progress, so a node sends an `AcksRequest` to the leader of each shard that it does
+not lead. A request that gets no response within `REQUEST_TIMEOUT_S` counts as zero followers, and is retried.
 """
 
 from __future__ import annotations
@@ -18,37 +11,48 @@ import itertools
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
-from respkv.net.schema import Count, Shape, require
+from respkv.net.schema import Count, Message, parse_message
 from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.messages import Hint
 
-ACKS_ASK = 30
-ACKS_TELL = 31
-ACKS_HINT = 32
+ACKS_REQUEST: Final = 30
+ACKS_RESPONSE: Final = 31
+ACKS_NOT_LEADER: Final = 32
 
-ASK_S = 0.5
+REQUEST_TIMEOUT_S = 0.5
 POLL_S = 0.01
 
-Answer = tuple[int, int]
+Progress = tuple[int, int]
+"""A log index and the number of followers that have acknowledged it."""
 
 
-class Ask(Shape):
+class AcksRequest(Message, tag=ACKS_REQUEST):
+    """Asks a shard's leader how many followers have acknowledged `index`. Index 0 means the leader's last entry."""
+
     request: Count
     index: Count
 
 
-class Tell(Shape):
+class AcksResponse(Message, tag=ACKS_RESPONSE):
+    """The number of followers that have stored `index` as durably as `appendfsync` requires."""
+
     request: Count
     index: Count
     followers: Count
 
 
-class NotLeader(Shape):
+class AcksNotLeader(Message, tag=ACKS_NOT_LEADER):
+    """The response of a node that does not lead the shard, with the leader and term that it knows of."""
+
     request: Count
     leader: Hint
 
 
-SHAPES: Final[dict[int, type[Shape]]] = {ACKS_ASK: Ask, ACKS_TELL: Tell, ACKS_HINT: NotLeader}
+SHAPES: Final[dict[int, type[AcksRequest | AcksResponse | AcksNotLeader]]] = {
+    ACKS_REQUEST: AcksRequest,
+    ACKS_RESPONSE: AcksResponse,
+    ACKS_NOT_LEADER: AcksNotLeader,
+}
 
 
 class Acks:
@@ -60,7 +64,7 @@ class Acks:
         self._proposers = proposers
         self._send = send
         self._requests = itertools.count(1)
-        self._pending: dict[int, asyncio.Future[Answer | None]] = {}
+        self._pending: dict[int, asyncio.Future[Progress | None]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._stopping = False
 
@@ -96,7 +100,7 @@ class Acks:
                 return least
             await asyncio.sleep(POLL_S)
 
-    async def _query(self, shard: int, index: int) -> Answer:
+    async def _query(self, shard: int, index: int) -> Progress:
         """Returns (index, number of followers that have it), with 0 followers if the leader cannot be queried."""
         proposer = self._proposers[shard]
         leader = proposer.leader()
@@ -105,19 +109,19 @@ class Acks:
         if leader[0] == self._node:
             return self._count(shard, index) or (index, 0)
         request = next(self._requests)
-        if not self._send(leader[0], (ACKS_ASK, shard, request, index)):
+        if not self._send(leader[0], AcksRequest(shard, request, index).wire()):
             proposer.leadership.no_leader_at(leader[0])
             return index, 0
         answer = self._pending[request] = asyncio.get_running_loop().create_future()
         try:
-            return await asyncio.wait_for(answer, ASK_S) or (index, 0)
+            return await asyncio.wait_for(answer, REQUEST_TIMEOUT_S) or (index, 0)
         except TimeoutError:
             proposer.leadership.no_leader_at(leader[0])
             return index, 0
         finally:
             del self._pending[request]
 
-    def _count(self, shard: int, index: int) -> Answer | None:
+    def _count(self, shard: int, index: int) -> Progress | None:
         """Returns (index, number of followers that have it), or None if this node does not lead the shard."""
         group = self._proposers[shard].group
         if group is None or not group.readable:
@@ -126,22 +130,23 @@ class Acks:
         index = min(index or last, last)
         return index, sum(last - lag >= index for lag in group.lag().values())
 
-    def receive(self, peer: str, message: Any) -> None:
-        """Handles a query or a response from `peer`. Raises BadMessage, on which the caller must close the link."""
-        require(message, SHAPES)
-        kind, shard, request, *rest = message
-        proposer = self._proposers[shard]
-        if kind == ACKS_ASK:
-            answer = self._count(shard, *rest)
-            hint = (ACKS_HINT, shard, request, proposer.leader())
-            self._send(peer, hint if answer is None else (ACKS_TELL, shard, request, *answer))
+    def receive(self, peer: str, wire: Any) -> None:
+        """Handles a request or a response from `peer`. Raises BadMessage, on which the caller must close the link."""
+        message = parse_message(wire, SHAPES)
+        if isinstance(message, AcksRequest):
+            self._send(peer, self._response_to(message).wire())
             return
-        asked = self._pending.get(request)
-        if asked is None or asked.done():
+        pending = self._pending.get(message.request)
+        if pending is None or pending.done():
             return
-        if kind == ACKS_HINT:
-            proposer.leadership.refused(peer, *rest)
-            asked.set_result(None)
+        if isinstance(message, AcksNotLeader):
+            self._proposers[message.shard].leadership.refused(peer, message.leader)
+            pending.set_result(None)
         else:
-            index, followers = rest
-            asked.set_result((index, followers))
+            pending.set_result((message.index, message.followers))
+
+    def _response_to(self, message: AcksRequest) -> AcksResponse | AcksNotLeader:
+        progress = self._count(message.shard, message.index)
+        if progress is None:
+            return AcksNotLeader(message.shard, message.request, self._proposers[message.shard].leader())
+        return AcksResponse(message.shard, message.request, *progress)

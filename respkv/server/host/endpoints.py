@@ -3,10 +3,6 @@
 Each node sends its announced address to its peers when they connect and when it changes. A node that announces nothing
 is reached at its configured host and `cluster-port`. If that host is a loopback or wildcard address, a client is given
 the address through which it reached this node.
-
-| kind       | fields after (kind, 0)                          |
-| ---------- | ----------------------------------------------- |
-| `ANNOUNCE` | ip, port, hostname; empty or 0 if not announced |
 """
 
 from __future__ import annotations
@@ -21,7 +17,7 @@ import msgspec
 from respkv import errors
 from respkv.cluster.topology import Topology
 from respkv.config import Config
-from respkv.net.schema import Shape, require
+from respkv.net.schema import Message, parse_message
 from respkv.reply import RespError
 from respkv.server.session.session import Session
 
@@ -30,13 +26,15 @@ ANNOUNCE: Final = 61
 _Text = Annotated[str, msgspec.Meta(max_length=255, pattern=r"^[^\s,@]*$")]
 
 
-class Announce(Shape):
+class Announce(Message, tag=ANNOUNCE):
+    """The address that the sender announces to clients. Unset fields are empty or 0, and `shard` is always 0."""
+
     ip: _Text
     port: Annotated[int, msgspec.Meta(ge=0, le=65535)]
     hostname: _Text
 
 
-SHAPES: Final[dict[int, type[Shape]]] = {ANNOUNCE: Announce}
+SHAPES: Final[dict[int, type[Announce]]] = {ANNOUNCE: Announce}
 
 
 class Endpoint(NamedTuple):
@@ -87,15 +85,14 @@ class Endpoints:
             self._announced[self._node] = own
             self._broadcast(self.message())
 
-    def message(self) -> Any:
-        """Returns the `ANNOUNCE` message for a peer that has connected."""
-        return (ANNOUNCE, 0, *self._announced.get(self._node, ("", 0, "")))
+    def message(self) -> tuple[Any, ...]:
+        """Returns this node's `Announce` message in wire form, for a peer that has connected."""
+        return Announce(0, *self._announced.get(self._node, ("", 0, ""))).wire()
 
-    def receive(self, peer: str, message: Any) -> None:
+    def receive(self, peer: str, wire: Any) -> None:
         """Records a peer's announced address. Raises BadMessage, on which the caller must close the link."""
-        require(message, SHAPES)
-        _, _, ip, port, hostname = message
-        self._announced[peer] = (ip, port, hostname)
+        message = parse_message(wire, SHAPES)
+        self._announced[peer] = (message.ip, message.port, message.hostname)
 
     def of(self, node_id: str, client: Session) -> Endpoint:
         """Returns the endpoint at which `client` can reach node `node_id`."""

@@ -10,11 +10,7 @@ In-memory collections get the memory that keys leave, up to `collection-memory`,
 Above the limit, each leader chooses victims in its own shards, covering their share of the excess and of the growth
 expected before the next poll, and replicates their removal. With `noeviction`, or if the policy finds no victim in the
 shards led here, commands flagged `denyoom` get `-OOM`; reads and deletes continue. A leader announces that its shard is
-full, so that other nodes refuse writes instead of forwarding them:
-
-| kind         | fields after (kind, shard)                                                  |
-| ------------ | --------------------------------------------------------------------------- |
-| `SHARD_FULL` | whether the shard is full; repeated every `ANNOUNCE_INTERVAL_S` while it is |
+full (`ShardFull`), so that other nodes refuse writes instead of forwarding them.
 """
 
 from __future__ import annotations
@@ -30,7 +26,7 @@ from respkv.config import Config
 from respkv.keyspace.collections.memory import Pages
 from respkv.keyspace.usage import NEVER, Frequency, Recency
 from respkv.keyspace.victims import KEY_BYTES, enough, keys_bytes, victims
-from respkv.net.schema import Shape, require
+from respkv.net.schema import Message, parse_message
 from respkv.raft.group import Clock
 from respkv.reply import Reply
 from respkv.server.clients.batches import InternalBatch
@@ -50,11 +46,13 @@ NO_EVICTION: Final = "noeviction"
 _FULL: Final = Refusal(errors.oom(), Growth.ADDS)
 
 
-class ShardFull(Shape):
+class ShardFull(Message, tag=SHARD_FULL):
+    """A leader's report of whether its shard is full, repeated every `ANNOUNCE_INTERVAL_S` while it is."""
+
     full: bool
 
 
-SHAPES: Final[dict[int, type[Shape]]] = {SHARD_FULL: ShardFull}
+SHAPES: Final[dict[int, type[ShardFull]]] = {SHARD_FULL: ShardFull}
 
 
 def divide_memory(room_bytes: int, shards: Sequence[Pages]) -> None:
@@ -208,7 +206,7 @@ class Evictor:
         if full != self._full or (full and now >= self._next_announcement_at):
             self._next_announcement_at = now + ANNOUNCE_INTERVAL_S
             for shard in led:
-                self._broadcast((SHARD_FULL, shard, full))
+                self._broadcast(ShardFull(shard, full).wire())
         self._full = full
         own = {replica.shard.id for replica in self._replicas} if full else set()
         for proposer in self._proposers:
@@ -216,16 +214,15 @@ class Evictor:
             proposer.refuse("memory", _FULL if refuse else None)
 
     def _expire_announcements(self) -> None:
-        """Expires `SHARD_FULL` announcements that were not repeated: the leader is gone, or the shard is not full."""
+        """Expires `ShardFull` announcements that were not repeated: the leader is gone, or the shard is not full."""
         oldest = Clock.now() - 3 * ANNOUNCE_INTERVAL_S
         self._announced_full = {shard: at for shard, at in self._announced_full.items() if at >= oldest}
 
-    def receive(self, peer: str, message: Any) -> None:
-        """Handles `SHARD_FULL` from a shard's leader. Raises BadMessage, on which the caller must close the link."""
-        require(message, SHAPES)
-        _, shard, full = message
-        if full:
-            self._announced_full[shard] = Clock.now()
+    def receive(self, peer: str, wire: Any) -> None:
+        """Handles `ShardFull` from a shard's leader. Raises BadMessage, on which the caller must close the link."""
+        message = parse_message(wire, SHAPES)
+        if message.full:
+            self._announced_full[message.shard] = Clock.now()
         else:
-            self._announced_full.pop(shard, None)
+            self._announced_full.pop(message.shard, None)
         self._set_full(self._full)

@@ -11,13 +11,13 @@ only to this node, as in Redis Cluster.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from respkv.commands.core.table import Spec
 from respkv.raft.group import Clock
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
-from respkv.server.events.peer_messages import PAUSE, PeerMessages, Response
+from respkv.server.events.peer_messages import PauseRequest, PeerMessages, Response
 
 _PEER_TIMEOUT_S: Final = 5.0  # generous, because the client relies on every node being paused
 _MAY_REPLICATE: Final = frozenset(("publish", "spublish", "pfcount"))  # not writes, but Redis may replicate them
@@ -38,7 +38,7 @@ class Pause:
         self._ends_at = 0.0
         self.held: dict[Connection, None] = {}  # the paused connections
         self._to_recheck: dict[Connection, None] = {}  # paused connections to check again at the next tick
-        peer_messages.handlers[PAUSE] = self._on_pause
+        peer_messages.register(PauseRequest, self._on_pause)
 
     def begin(self, seconds: float, *, everything: bool) -> None:
         """Pauses writes, or all commands, for `seconds`. An active pause only becomes longer or stricter."""
@@ -88,12 +88,13 @@ class Pause:
 
     def tell(self, milliseconds: int, *, everything: bool, done: Callable[[list[Response]], None]) -> None:
         """Asks all connected peers to pause for `milliseconds`; 0 ends their pause."""
-        self._peer_messages.ask(PAUSE, (milliseconds, everything), done, within_s=_PEER_TIMEOUT_S)
+        self._peer_messages.request_all(
+            lambda request: PauseRequest(0, request, milliseconds, everything), done, timeout_s=_PEER_TIMEOUT_S
+        )
 
-    def _on_pause(self, peer: str, message: list[Any]) -> Response:
-        _, _, _, milliseconds, everything = message
-        if milliseconds:
-            self.begin(milliseconds / 1000, everything=everything)
+    def _on_pause(self, peer: str, message: PauseRequest) -> Response:
+        if message.milliseconds:
+            self.begin(message.milliseconds / 1000, everything=message.everything)
         else:
             self.end()
-        return [], []
+        return message.response()

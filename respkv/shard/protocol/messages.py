@@ -10,9 +10,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
-from msgspec.structs import astuple
 
-from respkv.net.schema import BadMessage, Count
+from respkv.net.schema import BadMessage, Count, Message, parse_message
 from respkv.reply import (
     BigNumber,
     Decimal,
@@ -48,16 +47,6 @@ Hint = tuple[str, int] | None
 
 _LINES: Final = frozenset((Simple, BigNumber, Decimal))
 _PLAIN_REPLIES: Final = frozenset((bytes, int, type(None), bool, float, RespError, NullArray, LargeBulk))
-
-
-class Message(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
-    """The base of all shard messages. The tag of each subclass is its kind."""
-
-    shard: Count
-
-    def wire(self) -> tuple[Any, ...]:
-        """Returns the message in the form that peer links send."""
-        return (self.__struct_config__.tag, *astuple(self))
 
 
 class Forward(Message, tag=FORWARD):
@@ -134,13 +123,7 @@ SHAPES: Final[dict[int, type[Message]]] = {
 
 def parse(wire: Sequence[Any]) -> Message:
     """Converts a received message to its type. Raises BadMessage if its shape or its replies are invalid."""
-    shape = SHAPES.get(wire[0])
-    if shape is None:
-        raise BadMessage(f"unknown kind {wire[0]}")
-    try:
-        message = msgspec.convert(wire, shape, builtin_types=(bytes,))
-    except (msgspec.ValidationError, RecursionError) as error:
-        raise BadMessage(f"{shape.__name__}: {error}") from None
+    message = parse_message(wire, SHAPES)
     if isinstance(message, Response):
         _check_outcome(message.status, message.content)
         if message.status == APPLIED:

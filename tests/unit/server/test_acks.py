@@ -10,7 +10,7 @@ import pytest
 
 from respkv.net.schema import BadMessage
 from respkv.server.host import acks as acks_module
-from respkv.server.host.acks import ACKS_ASK, ACKS_HINT, ACKS_TELL, Acks
+from respkv.server.host.acks import ACKS_NOT_LEADER, ACKS_REQUEST, ACKS_RESPONSE, Acks
 from tests.unit.shard.test_handle_without_replica import NonReplica
 
 WANTED = 2
@@ -32,10 +32,10 @@ class Requester:
             return False
         self.asked.append(peer)
         kind, shard, request, index = message
-        assert kind == ACKS_ASK
-        answer = [ACKS_TELL, shard, request, index or 7, WANTED]
+        assert kind == ACKS_REQUEST
+        answer = [ACKS_RESPONSE, shard, request, index or 7, WANTED]
         if peer != self.leader:
-            answer = [ACKS_HINT, shard, request, self.hint]
+            answer = [ACKS_NOT_LEADER, shard, request, self.hint]
         if peer != self.silent:
             asyncio.get_running_loop().call_soon(self.acks.receive, peer, answer)
         return True
@@ -73,7 +73,7 @@ def test_concurrent_requests_skip_no_replica() -> None:
 
 
 def test_a_silent_or_disconnected_replica_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(acks_module, "ASK_S", 0.01)
+    monkeypatch.setattr(acks_module, "REQUEST_TIMEOUT_S", 0.01)
     requester = Requester("c", None, silent="a")
     requester.non_replica.links.discard("b")
     assert requester.followers() == WANTED
@@ -84,11 +84,11 @@ def test_a_follower_responds_with_its_leader() -> None:
     sent: list[Any] = []
     follower: Any = SimpleNamespace(group=SimpleNamespace(readable=False), leader=lambda: ("b", 3))
     acks = Acks("a", [follower], lambda peer, message: bool(sent.append((peer, message))))
-    acks.receive("x", [ACKS_ASK, 0, 5, 0])
-    assert sent == [("x", (ACKS_HINT, 0, 5, ("b", 3)))]
+    acks.receive("x", [ACKS_REQUEST, 0, 5, 0])
+    assert sent == [("x", (ACKS_NOT_LEADER, 0, 5, ("b", 3)))]
 
 
 @pytest.mark.parametrize("hint", [["b"], ["b", 1, 2], [1, 2], "b"])
 def test_a_malformed_hint_breaks_the_link(hint: Any) -> None:
     with pytest.raises(BadMessage):
-        Acks("x", [NonReplica().proposer], lambda *_: True).receive("a", [ACKS_HINT, 0, 1, hint])
+        Acks("x", [NonReplica().proposer], lambda *_: True).receive("a", [ACKS_NOT_LEADER, 0, 1, hint])

@@ -14,7 +14,7 @@ from respkv.net.schema import BadMessage
 from respkv.raft.group import Clock
 from respkv.resp.encoder import encode
 from respkv.server.events.changes import LINGER_S, READY_S, SILENT_S, Feed
-from respkv.server.events.peer_messages import CHANGED, PEER_BYTES_MAX, WANTS, PeerMessages
+from respkv.server.events.peer_messages import CHANGED, EVENT_SUBSCRIPTION, PEER_BYTES_MAX, PeerMessages
 from respkv.server.events.tracking import Tracker, Tracking
 from respkv.server.session.session import Session
 from respkv.server.session.subscriptions import Subscriptions
@@ -270,7 +270,13 @@ def test_a_node_without_tracking_clients_unsubscribes_after_a_delay(now: Now) ->
 
 
 @pytest.mark.parametrize(
-    "message", [[CHANGED, 0, 1, 0, False, [[b"k"]]], [CHANGED, 0, -1, 0, False, []], [WANTS, 0, 1 << 20, True], [57, 0]]
+    "message",
+    [
+        [CHANGED, 0, 1, 0, False, [[b"k"]]],
+        [CHANGED, 0, -1, 0, False, []],
+        [EVENT_SUBSCRIPTION, 0, 1 << 20, True],
+        [57, 0],
+    ],
 )
 def test_a_malformed_message_breaks_the_link(now: Now, message: list[Any]) -> None:
     with pytest.raises(BadMessage):

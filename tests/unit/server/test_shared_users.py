@@ -18,7 +18,7 @@ from respkv.keyspace.system import SystemRecord
 from respkv.net.schema import BadMessage
 from respkv.reply import OK, Reply, RespError
 from respkv.server.auth.access import Access
-from respkv.server.auth.users import USERS_HAVE, USERS_TELL, SharedUsers
+from respkv.server.auth.users import USERS_ACK, USERS_RECORD, SharedUsers
 from respkv.shard.pipeline.admission import Refusal
 
 ALICE = b"user alice on nopass resetchannels -@all\n"
@@ -90,13 +90,13 @@ def test_a_change_is_acknowledged_when_all_connected_peers_have_it(tmp_path: Pat
         node = Node(tmp_path, Shard(), ("n2", "n3"))
         answers = node.add(b"bob")
         await run_loop()
-        assert [message[:3] for _, message in node.sent if message[0] == USERS_TELL] == []  # it has no record yet
-        node.shared_users.receive("n2", [USERS_TELL, 0, 0, b""])
+        assert [message[:3] for _, message in node.sent if message[0] == USERS_RECORD] == []  # it has no record yet
+        node.shared_users.receive("n2", [USERS_RECORD, 0, 0, b""])
         await run_loop()
-        node.shared_users.receive("n2", [USERS_HAVE, 0, 1])
+        node.shared_users.receive("n2", [USERS_ACK, 0, 1])
         await run_loop()
         assert answers == []
-        node.shared_users.receive("n3", [USERS_HAVE, 0, 1])
+        node.shared_users.receive("n3", [USERS_ACK, 0, 1])
         await run_loop()
         assert answers == [OK]
 
@@ -109,7 +109,7 @@ def test_a_broken_link_is_not_waited_for(tmp_path: Path) -> None:
         node.access.mark_known()
         answers = node.add(b"bob")
         await run_loop()
-        assert ("n2", [USERS_TELL, 0, 1, BOB]) in node.sent
+        assert ("n2", [USERS_RECORD, 0, 1, BOB]) in node.sent
         assert answers == []
         del node.links.links["n2"]
         node.shared_users.link_down("n2")
@@ -152,19 +152,19 @@ def test_the_newest_record_wins_regardless_of_its_sender(tmp_path: Path) -> None
     async def scenario() -> None:
         node = Node(tmp_path, Shard(), ("n2", "n3"))
         assert not node.access.known
-        node.shared_users.receive("n2", [USERS_TELL, 0, 5, ALICE])
+        node.shared_users.receive("n2", [USERS_RECORD, 0, 5, ALICE])
         assert node.access.known
         assert set(node.access.users) == {b"alice", b"default"}
         await run_loop()
-        assert ("n3", [USERS_TELL, 0, 5, ALICE]) in node.sent
+        assert ("n3", [USERS_RECORD, 0, 5, ALICE]) in node.sent
         node.sent.clear()
-        node.shared_users.receive("n3", [USERS_TELL, 0, 4, BOB])  # outdated, so n3 is sent the newer record
+        node.shared_users.receive("n3", [USERS_RECORD, 0, 4, BOB])  # outdated, so n3 is sent the newer record
         assert set(node.access.users) == {b"alice", b"default"}
-        assert node.sent == [("n3", [USERS_TELL, 0, 5, ALICE])]
+        assert node.sent == [("n3", [USERS_RECORD, 0, 5, ALICE])]
         await run_loop()
-        node.shared_users.receive("n3", [USERS_TELL, 0, 6, BOB])
+        node.shared_users.receive("n3", [USERS_RECORD, 0, 6, BOB])
         await run_loop()
-        assert ("n3", [USERS_HAVE, 0, 6]) in node.sent
+        assert ("n3", [USERS_ACK, 0, 6]) in node.sent
 
     asyncio.run(scenario())
 
@@ -172,10 +172,10 @@ def test_the_newest_record_wins_regardless_of_its_sender(tmp_path: Path) -> None
 def test_a_copy_is_durable_before_it_is_confirmed_and_is_read_at_startup(tmp_path: Path) -> None:
     async def scenario() -> None:
         node = Node(tmp_path, Shard(), ("n2",))
-        node.shared_users.receive("n2", [USERS_TELL, 0, 5, ALICE])
+        node.shared_users.receive("n2", [USERS_RECORD, 0, 5, ALICE])
         assert node.sent == []
         await run_loop()
-        assert node.sent == [("n2", [USERS_HAVE, 0, 5])]
+        assert node.sent == [("n2", [USERS_ACK, 0, 5])]
         restarted = Node(tmp_path, Shard())
         assert restarted.access.known
         assert restarted.access.record == (5, ALICE)
@@ -193,12 +193,12 @@ def test_a_node_never_sends_an_older_version_after_a_newer_one(tmp_path: Path) -
     async def scenario() -> None:
         node = Node(tmp_path, Shard(), ("n2", "n3"))
         node.worker.free.clear()
-        node.shared_users.receive("n2", [USERS_TELL, 0, 7, ALICE])
-        node.shared_users.receive("n3", [USERS_TELL, 0, 8, BOB])
+        node.shared_users.receive("n2", [USERS_RECORD, 0, 7, ALICE])
+        node.shared_users.receive("n3", [USERS_RECORD, 0, 8, BOB])
         await run_loop()
         node.worker.free.set()
         await run_loop()
-        assert node.sent == [("n2", [USERS_TELL, 0, 8, BOB]), ("n3", [USERS_HAVE, 0, 8])]
+        assert node.sent == [("n2", [USERS_RECORD, 0, 8, BOB]), ("n3", [USERS_ACK, 0, 8])]
 
     asyncio.run(scenario())
 
@@ -223,13 +223,13 @@ def test_a_failed_write_of_the_copy_is_not_confirmed_and_is_retried(tmp_path: Pa
     async def scenario() -> None:
         node = Node(tmp_path, Shard(), ("n2",))
         node.file.mkdir()
-        node.shared_users.receive("n2", [USERS_TELL, 0, 5, ALICE])
+        node.shared_users.receive("n2", [USERS_RECORD, 0, 5, ALICE])
         await run_loop()
         assert node.sent == []
         node.file.rmdir()
-        node.shared_users.receive("n2", [USERS_TELL, 0, 5, ALICE])
+        node.shared_users.receive("n2", [USERS_RECORD, 0, 5, ALICE])
         await run_loop()
-        assert node.sent == [("n2", [USERS_HAVE, 0, 5])]
+        assert node.sent == [("n2", [USERS_ACK, 0, 5])]
 
     asyncio.run(scenario())
 
@@ -252,7 +252,7 @@ def test_the_next_change_restores_a_record_that_shard_0_has_lost(tmp_path: Path)
         shard = Shard()
         shard.record = SystemRecord(3, b"")
         node = Node(tmp_path, shard)
-        node.shared_users.receive("n2", [USERS_TELL, 0, 9, ALICE])
+        node.shared_users.receive("n2", [USERS_RECORD, 0, 9, ALICE])
         answers = node.add(b"bob")
         await run_loop()
         assert answers == [OK]
@@ -266,14 +266,14 @@ def test_a_tie_between_two_records_is_broken_deterministically(tmp_path: Path, f
     async def scenario() -> None:
         second = BOB if first is ALICE else ALICE
         node = Node(tmp_path, Shard(), ("n2", "n3"))
-        node.shared_users.receive("n2", [USERS_TELL, 0, 9, first])
+        node.shared_users.receive("n2", [USERS_RECORD, 0, 9, first])
         await run_loop()
         node.sent.clear()
-        node.shared_users.receive("n3", [USERS_TELL, 0, 9, second])
+        node.shared_users.receive("n3", [USERS_RECORD, 0, 9, second])
         await run_loop()
         assert node.access.record == (9, BOB)
         notified = ["n3"] if first is BOB else ["n2", "n3"]  # the peers that may hold the losing record
-        assert node.sent == [(peer, [USERS_TELL, 0, 9, BOB]) for peer in notified]
+        assert node.sent == [(peer, [USERS_RECORD, 0, 9, BOB]) for peer in notified]
         assert Node(tmp_path, Shard()).access.record == (9, BOB)
 
     asyncio.run(scenario())
@@ -302,7 +302,7 @@ def test_requirepass_applies_until_acl_changes_the_default_user(tmp_path: Path) 
         access._live.set({"requirepass": "own"})
         assert access.users[b"default"].accepts(b"own")
         assert not access.users[b"default"].accepts(b"")
-        node.shared_users.receive("n2", [USERS_TELL, 0, 9, b"user default on nopass ~* &* +@all\n"])
+        node.shared_users.receive("n2", [USERS_RECORD, 0, 9, b"user default on nopass ~* &* +@all\n"])
         assert access.users[b"default"].accepts(b"")
 
     asyncio.run(scenario())
@@ -311,11 +311,11 @@ def test_requirepass_applies_until_acl_changes_the_default_user(tmp_path: Path) 
 @pytest.mark.parametrize(
     "message",
     [
-        [USERS_TELL, 0],
-        [USERS_TELL, 0, -1, b""],
-        [USERS_TELL, 0, 1, "text"],
-        [USERS_HAVE, 0, b"1"],
-        [USERS_HAVE, 0, 1, 2],
+        [USERS_RECORD, 0],
+        [USERS_RECORD, 0, -1, b""],
+        [USERS_RECORD, 0, 1, "text"],
+        [USERS_ACK, 0, b"1"],
+        [USERS_ACK, 0, 1, 2],
     ],
 )
 def test_a_malformed_message_breaks_the_link(tmp_path: Path, message: list[Any]) -> None:
@@ -329,11 +329,11 @@ def test_a_malformed_message_breaks_the_link(tmp_path: Path, message: list[Any])
 def test_an_unparsable_record_changes_nothing(tmp_path: Path) -> None:
     async def scenario() -> None:
         node = Node(tmp_path, Shard(), ("n2",))
-        node.shared_users.receive("n2", [USERS_TELL, 0, 5, ALICE])
-        node.shared_users.receive("n2", [USERS_TELL, 0, 6, b"nonsense\n"])
+        node.shared_users.receive("n2", [USERS_RECORD, 0, 5, ALICE])
+        node.shared_users.receive("n2", [USERS_RECORD, 0, 6, b"nonsense\n"])
         assert node.access.record.version == 5
         # Rules about commands of a later release are ignored, because they cannot allow or deny anything here.
-        node.shared_users.receive("n2", [USERS_TELL, 0, 7, b"user bob on nopass resetchannels -@all +hget2 +get\n"])
+        node.shared_users.receive("n2", [USERS_RECORD, 0, 7, b"user bob on nopass resetchannels -@all +hget2 +get\n"])
         assert node.access.record.version == 7
         assert node.access.users[b"bob"].describe() == b"on nopass resetchannels -@all +get"
 

@@ -1,0 +1,63 @@
+"""The wire encodings of the server's peer messages, which nodes of earlier versions depend on."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from respkv.cluster.codec import decode, encode
+from respkv.net.schema import BadMessage, Message, parse_message
+from respkv.server.auth import users
+from respkv.server.events import peer_messages
+from respkv.server.host import acks, endpoints
+from respkv.server.limits import eviction
+
+SHAPES: dict[int, type[Message]] = {
+    **acks.SHAPES,
+    **users.SHAPES,
+    **peer_messages.SHAPES,
+    **eviction.SHAPES,
+    **endpoints.SHAPES,
+}
+
+# Fields are passed by name, so that reordering them fails the test.
+ENCODINGS: list[tuple[Message, list[Any]]] = [
+    (acks.AcksRequest(shard=1, request=2, index=3), [30, 1, 2, 3]),
+    (acks.AcksResponse(shard=1, request=2, index=3, followers=4), [31, 1, 2, 3, 4]),
+    (acks.AcksNotLeader(shard=1, request=2, leader=("n1", 3)), [32, 1, 2, ["n1", 3]]),
+    (acks.AcksNotLeader(shard=1, request=2, leader=None), [32, 1, 2, None]),
+    (users.UsersRecord(shard=0, version=2, content=b"u"), [40, 0, 2, b"u"]),
+    (users.UsersAck(shard=0, version=2), [41, 0, 2]),
+    (peer_messages.Publish(shard=0, request=2, sharded=True, channel=b"c", payload=b"p"), [50, 0, 2, True, b"c", b"p"]),
+    (peer_messages.PubsubQuery(shard=0, request=2, query=4, names=[b"c"]), [51, 0, 2, 4, [b"c"]]),
+    (peer_messages.Response(shard=0, request=2, numbers=[3], names=[b"c"]), [52, 0, 2, [3], [b"c"]]),
+    (peer_messages.EventSubscription(shard=0, classes=12, changed_keys=True), [53, 0, 12, True]),
+    (peer_messages.Events(shard=1, events=[(8, b"set", b"k")]), [54, 1, [[8, b"set", b"k"]]]),
+    (
+        peer_messages.Changed(shard=1, term=2, generation=3, flushed=False, keys=[(b"k", b"m")]),
+        [55, 1, 2, 3, False, [[b"k", b"m"]]],
+    ),
+    (peer_messages.PauseRequest(shard=0, request=2, milliseconds=300, everything=True), [56, 0, 2, 300, True]),
+    (eviction.ShardFull(shard=1, full=True), [60, 1, True]),
+    (endpoints.Announce(shard=0, ip="192.0.2.1", port=7000, hostname="h"), [61, 0, "192.0.2.1", 7000, "h"]),
+]
+NAMES = [type(message).__name__ for message, _ in ENCODINGS]
+
+
+def test_every_kind_has_a_pinned_encoding() -> None:
+    assert {wire[0] for _, wire in ENCODINGS} == set(SHAPES)
+
+
+@pytest.mark.parametrize(("message", "wire"), ENCODINGS, ids=NAMES)
+def test_a_message_keeps_its_released_encoding(message: Message, wire: list[Any]) -> None:
+    assert encode(message.wire()) == encode(wire)
+    assert parse_message(decode(encode(wire)), SHAPES) == message
+
+
+@pytest.mark.parametrize("wire", [wire for _, wire in ENCODINGS], ids=NAMES)
+def test_a_missing_extra_or_mistyped_field_is_rejected(wire: list[Any]) -> None:
+    mistyped = [[*wire[:index], 1.5, *wire[index + 1 :]] for index in range(1, len(wire))]
+    for malformed in (wire[:-1], [*wire, 0], *mistyped):
+        with pytest.raises(BadMessage):
+            parse_message(malformed, SHAPES)
