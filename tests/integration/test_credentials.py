@@ -57,7 +57,7 @@ def test_configuration_errors_do_not_quote_secrets(text: str, tmp_path: Path) ->
 
 
 def test_acl_errors_and_the_slow_log_do_not_quote_passwords() -> None:
-    with pytest.raises(UsersError, match="holds a space") as raised:
+    with pytest.raises(UsersError, match="non-ASCII whitespace") as raised:
         Users.from_text("user al on >hunter2\u00a0~*".encode(), "file", default_user(""))
     assert "hunter2" not in str(raised.value)
     assert b"hunter2" not in trimmed([b"CONFIG", b"SET", b"tls-key-file-pass", b"hunter2"])

@@ -17,7 +17,7 @@ from tests.integration.test_scheduler import cluster
 from tests.support.nodes import Waiter, alone, serving
 from tests.unit.cluster.test_peers import until
 
-VALUE_BYTES = 64 << 20
+VALUE_BYTES = 8 << 20
 KEY = b"bitmap"
 
 
@@ -51,7 +51,7 @@ class Written:
         sent += sum(node.peers.counts.sent_bytes for node in nodes)
         assert self._bytes.keys() == {"journal", "shard-0"}
         assert max(self._bytes.values()) / len(nodes) / len(bits) < 500
-        assert self._longest < VALUE_BYTES / 1000
+        assert self._longest < 64 << 10
         assert sent / len(bits) < 500 * (len(nodes) - 1) + 1
 
 

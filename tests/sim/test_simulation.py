@@ -1,4 +1,4 @@
-"""Runs the simulation: random seeds, regression seeds, exact replay, and the detection of planted bugs.
+"""Runs the simulation: a range of seeds, regression seeds, exact replay, and the detection of planted bugs.
 
 Each test runs `python -m tests.sim` in its own process, which fixes the order of sets for exact replay.
 """
@@ -17,7 +17,7 @@ import pytest
 from respkv.shard.protocol.large_values import ChunkedApplier
 from tests.sim.seams import Worker
 
-RANDOM_SEEDS = 20
+SEEDS = range(60, 86)  # fixed, so that the suite is repeatable; `make sim` explores new ones
 
 
 def simulate(*arguments: str) -> subprocess.CompletedProcess[str]:
@@ -30,11 +30,10 @@ def last_line(result: subprocess.CompletedProcess[str]) -> str:
 
 
 @pytest.mark.timeout(600)
-def test_random_seeds_violate_no_invariant() -> None:
-    first = random.randrange(10**12)
-    result = simulate("seeds", str(first), str(first + RANDOM_SEEDS))
+def test_a_range_of_seeds_violates_no_invariant() -> None:
+    result = simulate("seeds", str(SEEDS.start), str(SEEDS.stop))
     assert result.returncode == 0, result.stdout + result.stderr
-    assert last_line(result).startswith(f"{RANDOM_SEEDS} seeds")
+    assert last_line(result).startswith(f"{len(SEEDS)} seeds")
 
 
 @pytest.mark.timeout(600)

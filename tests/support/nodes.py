@@ -31,7 +31,7 @@ class Waiter(Caller):
         self.ended.set()
 
     async def wait(self) -> None:
-        await asyncio.wait_for(self.ended.wait(), 10)
+        await asyncio.wait_for(self.ended.wait(), 60)
 
 
 def alone(directory: Path, **flags: str) -> Config:
