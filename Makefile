@@ -27,7 +27,7 @@ LOWEST := unit/shard/test_messages integration/test_cli unit/cluster/test_codec 
 	integration/test_replace_file unit/resp/test_parser unit/keyspace/test_suspension
 
 # These compatibility tests run a second time, against Redis 8.
-NEWER := command_docs later_versions moving
+NEWER := command_docs later_versions import_export
 
 SEED ?= 0
 SECONDS ?= 60

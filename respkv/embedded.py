@@ -254,7 +254,7 @@ def _main(words: list[str]) -> int:
     temporary, _, *flags = words
     threading.Thread(target=_exit_with_parent, args=(os.getppid(), temporary or None), daemon=True).start()
     from respkv.cli import server
-    from respkv.cli.words import refuse
+    from respkv.cli.output import refuse
 
     def report() -> None:
         with suppress(OSError):  # the program has ended

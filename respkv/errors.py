@@ -361,7 +361,7 @@ def is_misconf(error: RespError) -> bool:
     return error.text.startswith("MISCONF ")
 
 
-def is_refusal(error: RespError) -> bool:
+def is_admission_error(error: RespError) -> bool:
     """Whether `error` comes from admission control: the shard is busy, or out of disk space or memory."""
     return error.text.startswith(("BUSY ", "MISCONF ", "OOM "))
 

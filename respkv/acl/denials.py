@@ -64,7 +64,7 @@ class Denials:
     def clear(self) -> None:
         self._entries.clear()
 
-    def tell(self, count: int, now: float) -> Sequence[dict[bytes, Reply]]:
+    def report(self, count: int, now: float) -> Sequence[dict[bytes, Reply]]:
         """Returns the newest `count` entries in the reply format of ACL LOG."""
         return [
             {

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Sequence
 
 from respkv.cli import credentials, server
-from respkv.cli.words import complain, refuse
+from respkv.cli.output import complain, refuse
 from respkv.config import ConfigError
 from respkv.system import stdio
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from respkv.cli.output import counted, progress
 from respkv.cli.process import running_pid
-from respkv.cli.words import counted, progress
 from respkv.config import ConfigError
 from respkv.fileio.finding import Finding
 from respkv.printable import printable
@@ -57,10 +57,10 @@ def run(directory: Path) -> int:
     scope = f"{counted(len(shards), 'shard')}{' and the journal' if journal.is_dir() else ''}"
     files = [path for part in (*shards, journal) for path in part.rglob("*") if path.is_file()]
     size_mb = sum(path.stat().st_size for path in files) / (1 << 20)
-    damage = [finding for finding in findings if finding.is_damage]
-    verdict = counted(len(damage), "damaged place") if damage else "no damage"
+    corruption = [finding for finding in findings if finding.is_damage]
+    verdict = counted(len(corruption), "damaged place") if corruption else "no damage"
     print(f"{printable(directory)}: {verdict} in {scope} ({counted(len(files), 'file')}, {size_mb:.1f} MB)")
-    return 1 if damage else 0
+    return 1 if corruption else 0
 
 
 def _gaps(directory: Path, base_indexes: dict[int, int]) -> list[Finding]:

@@ -11,7 +11,7 @@ from cyclopts.exceptions import UnusedCliTokensError
 from cyclopts.help import ColumnSpec, DefaultFormatter, DescriptionRenderer, NameRenderer
 
 from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE, redacted, with_password
-from respkv.cli.words import path_given, refuse
+from respkv.cli.output import path_given, refuse
 from respkv.config import Option, options
 from respkv.config.redis import as_text
 from respkv.config.values import Choice
@@ -284,11 +284,11 @@ def _import(
     replace: Annotated[bool, Parameter(negative="", help="Overwrite existing keys.")] = False,
     once: Annotated[bool, Parameter(negative="", help="Copy a snapshot without following new writes.")] = False,
 ) -> int:
-    from respkv.cli import moving
+    from respkv.cli import transfer
 
-    if moving.is_address(source):
+    if transfer.is_address(source):
         source = with_password(source, SOURCE_AUTH_VARIABLE)
-    return moving.run_import(source, with_password(url), replaces=replace, once=once)
+    return transfer.run_import(source, with_password(url), replaces=replace, once=once)
 
 
 @app.command(name="export", help=EXPORT)
@@ -298,10 +298,10 @@ def _export(
     *,
     url: _URL = "redis://127.0.0.1:6379",
 ) -> int:
-    from respkv.cli import moving
+    from respkv.cli import transfer
 
     url = with_password(url)
-    return moving.run_export(path_given("FILE", file), url) if file else moving.run_export_to_stream(url)
+    return transfer.run_export(path_given("FILE", file), url) if file else transfer.run_export_to_stream(url)
 
 
 @app.command(name="compare", help=COMPARE)
@@ -311,6 +311,6 @@ def _compare(
     *,
     url: _URL = "redis://127.0.0.1:6379",
 ) -> int:
-    from respkv.cli import moving
+    from respkv.cli import transfer
 
-    return moving.run_compare(with_password(source, SOURCE_AUTH_VARIABLE), with_password(url))
+    return transfer.run_compare(with_password(source, SOURCE_AUTH_VARIABLE), with_password(url))

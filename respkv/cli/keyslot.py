@@ -6,8 +6,8 @@ import os
 from typing import Any
 
 from respkv.admin.client import Client, ClientError
+from respkv.cli.output import complain
 from respkv.cli.status import address_of
-from respkv.cli.words import complain
 from respkv.cluster.slots import slot_of
 from respkv.printable import printable
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from respkv.cli.credentials import hide_from_process_list
-from respkv.cli.words import path_given
+from respkv.cli.output import path_given
 from respkv.config import ConfigError, load, options
 from respkv.config.environment import CONFIG_VARIABLE
 

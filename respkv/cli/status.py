@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from respkv.admin.client import Address
 from respkv.admin.overview import NodeStatus, find_leaders, find_warnings, gather
-from respkv.cli.words import cell, complain, console
+from respkv.cli.output import cell, complain, console
 from respkv.config import ConfigError
 from respkv.printable import printable
 

@@ -27,8 +27,8 @@ from typing import Final
 
 from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
 from respkv.admin.overview import NodeStatus, find_leaders
+from respkv.cli.output import console, counted
 from respkv.cli.process import running_pid
-from respkv.cli.words import console, counted
 from respkv.config import Cluster, Config, ConfigError, options
 from respkv.config.environment import CONFIG_VARIABLE, variables
 from respkv.config.tree import ENVIRONMENT_PREFIX

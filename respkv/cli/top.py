@@ -11,9 +11,9 @@ from rich.table import Table
 from rich.text import Text
 
 from respkv.admin.overview import sample_cluster
-from respkv.cli import words
+from respkv.cli import output
+from respkv.cli.output import cell
 from respkv.cli.status import address_of, human_bytes
-from respkv.cli.words import cell
 from respkv.config import ConfigError
 
 _COMMANDS: Final = 12
@@ -27,10 +27,10 @@ _NO_CALLS: Final = {"calls": 0.0, "us": 0.0, "p99_us": 0.0}
 def run(url: str, every_s: float, *, once: bool) -> int:
     if not 0 <= every_s <= _EVERY_S_MAX:
         raise ConfigError("--every", f"must be 0 to {_EVERY_S_MAX} seconds")
-    address, console = address_of(url), words.console()
+    address, console = address_of(url), output.console()
     before = sample_cluster(address)
     if all(node["error"] for node in before["nodes"]):
-        words.complain(before["nodes"][0]["error"])
+        output.complain(before["nodes"][0]["error"])
         return 1
     history: list[float] = []
     prints_once = once or not console.is_terminal

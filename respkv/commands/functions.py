@@ -86,7 +86,7 @@ def function(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="write denyoom noscript",
     group="scripting",
     since="7.0.0",
-    spread=fanout.EVERYWHERE,
+    fan_out=fanout.EVERYWHERE,
     tips=_ALL,
     summary="Load a function library",
     syntax="[REPLACE] function-code",
@@ -105,7 +105,7 @@ def function_load(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="write noscript",
     group="scripting",
     since="7.0.0",
-    spread=fanout.EVERYWHERE,
+    fan_out=fanout.EVERYWHERE,
     tips=_ALL,
     summary="Delete a library",
     syntax="library-name",
@@ -121,7 +121,7 @@ def function_delete(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="write noscript",
     group="scripting",
     since="7.0.0",
-    spread=fanout.EVERYWHERE,
+    fan_out=fanout.EVERYWHERE,
     tips=_ALL,
     summary="Delete all libraries",
     complexity="O(N) for N functions",
@@ -155,7 +155,7 @@ def function_dump(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="write denyoom noscript",
     group="scripting",
     since="7.0.0",
-    spread=fanout.EVERYWHERE,
+    fan_out=fanout.EVERYWHERE,
     tips=_ALL,
     summary="Load the libraries from a FUNCTION DUMP payload",
     complexity="O(N) for N functions",
@@ -221,7 +221,7 @@ def _describe(functions: dict[bytes, Any]) -> list[dict[bytes, Reply]]:
     since="7.0.0",
     tips="nondeterministic_output request_policy:all_shards response_policy:special",
     summary="Report the number of functions and the one that is running",
-    spread=fanout.FUNCTION_STATS,
+    fan_out=fanout.FUNCTION_STATS,
 )
 def function_stats(db: Db, args: list[bytes], ctx: Context) -> Reply:
     libraries, running, script = ctx.scripts.libraries, ctx.scripts.running, None
@@ -238,7 +238,7 @@ def function_stats(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="noscript allow_busy",
     group="scripting",
     since="7.0.0",
-    spread=fanout.ONE_SUCCEEDS,
+    fan_out=fanout.ONE_SUCCEEDS,
     summary="Abort the running function and discard its writes",
     tips="request_policy:all_shards response_policy:one_succeeded",
 )

@@ -45,7 +45,7 @@ def _run(db: Db, args: list[bytes], ctx: Context, name_of: Callable[[bytes], byt
     syntax="script " + _SYNTAX,
 )
 def eval_(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _run(db, args, ctx, partial(ctx.scripts.add, tells=True), reads=False)
+    return _run(db, args, ctx, partial(ctx.scripts.add, broadcast=True), reads=False)
 
 
 @command(
@@ -113,7 +113,7 @@ def script(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="noscript stale",
     group="scripting",
     since="2.6.0",
-    spread=fanout.EVERYWHERE,
+    fan_out=fanout.EVERYWHERE,
     summary="Cache a script for EVALSHA",
     complexity="O(N) for N bytes",
     syntax="script",
@@ -129,7 +129,7 @@ def script_load(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="noscript",
     group="scripting",
     since="2.6.0",
-    spread=fanout.IN_ALL,
+    fan_out=fanout.IN_ALL,
     summary="Check which scripts are cached",
     complexity="O(N) for N scripts",
     syntax="sha1...",
@@ -145,7 +145,7 @@ def script_exists(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="noscript",
     group="scripting",
     since="8.0.0",
-    spread=fanout.ONE_SUCCEEDS,
+    fan_out=fanout.ONE_SUCCEEDS,
     summary="Return the source of a cached script by its SHA-1",
     syntax="sha1",
 )
@@ -159,7 +159,7 @@ def script_show(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="noscript",
     group="scripting",
     since="2.6.0",
-    spread=fanout.EVERYWHERE,
+    fan_out=fanout.EVERYWHERE,
     summary="Clear the script cache",
     complexity="O(N) for N scripts",
     syntax="[async: ASYNC | SYNC]@6.2.0",
@@ -179,7 +179,7 @@ def script_flush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="noscript allow_busy",
     group="scripting",
     since="2.6.0",
-    spread=fanout.ONE_SUCCEEDS,
+    fan_out=fanout.ONE_SUCCEEDS,
     summary="Abort the running script and discard its writes",
     tips="request_policy:all_shards response_policy:one_succeeded",
 )

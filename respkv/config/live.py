@@ -31,7 +31,7 @@ class Parameter:
     parse: Parser | None = None
     immutable: bool = False  # Redis also rejects every CONFIG SET of it
 
-    def takes(self, text: str) -> bool:
+    def accepts(self, text: str) -> bool:
         """Whether CONFIG SET accepts `text`. A fixed parameter accepts its current value unless it is immutable."""
         return self.live or (text == self.value and not self.immutable)
 
@@ -99,7 +99,7 @@ class Live:
         remembered: dict[str, str] = {}
         for name, text in pairs.items():
             parameter = known[name]
-            if not parameter.takes(text):
+            if not parameter.accepts(text):
                 raise ConfigError(name, "can't set immutable config")
             if not parameter.live or parameter.parse is None:
                 continue  # a fixed parameter is set to its current value

@@ -12,7 +12,7 @@ from typing import Any, Final
 from respkv.config.environment import variables
 from respkv.config.toml import read_toml
 from respkv.config.tree import ENVIRONMENT_PREFIX, Cluster, ClusterNode, Config, Option, Remark, options
-from respkv.config.typed import bare, did_you_mean, resolve_path
+from respkv.config.typed import did_you_mean, resolve_path, unquote
 from respkv.config.values import HOST, NODE_ID, PORT, PORT_OR_ZERO, Parser, directory, lines, path, shown
 
 CLUSTER_PORT_OFFSET: Final = 1_000
@@ -81,7 +81,7 @@ def _from_environment(environ: Mapping[str, str], remarks: list[Remark]) -> dict
     values = {}
     for variable, text in given.items():
         name = names[variable]
-        if bare(text) or (name != NODES and options()[name].secret):
+        if unquote(text) or (name != NODES and options()[name].secret):
             values[name] = _from_text(variable, name, text, remarks)
     return values
 
@@ -99,7 +99,7 @@ def _from_flags(flags: Mapping[str, str], remarks: list[Remark]) -> dict[str, An
 
 def _from_text(written: str, name: str, text: str, remarks: list[Remark]) -> Any:
     if name == NODES:
-        return _nodes_from_text(written, bare(text))
+        return _nodes_from_text(written, unquote(text))
     return _value(written, options()[name], text, remarks)
 
 
@@ -110,7 +110,7 @@ def _value(written: str, option: Option, value: object, remarks: list[Remark], f
     """
     if not isinstance(value, str) or option.parse is lines:
         return _parse(written, option.parse, value)
-    plain = bare(value)
+    plain = unquote(value)
     if option.secret:
         if plain != value or any(character.isspace() and character != " " for character in value):
             remarks.append(
@@ -145,7 +145,7 @@ def _nodes_from_tables(written: str, tables: object) -> tuple[ClusterNode, ...]:
         for key in ("id", "host", "port"):
             if key not in table:
                 raise ConfigError(f"{location}: {key}", "is required")
-        table = {key: bare(value) if isinstance(value, str) else value for key, value in table.items()}
+        table = {key: unquote(value) if isinstance(value, str) else value for key, value in table.items()}
         found = {
             key.replace("-", "_"): _parse(f"{location}: {key}", parse, table.get(key, 0))
             for key, parse in _NODE_KEYS.items()

@@ -18,7 +18,7 @@ _QUOTES: Final = frozenset({'""', "''", "\u201c\u201d", "\u2018\u2019"})
 _VARIABLE: Final = re.compile(r"\$(\w+|\{\w+\})")
 
 
-def bare(text: str) -> str:
+def unquote(text: str) -> str:
     """Strips the surrounding whitespace and one pair of quotes, which environment files often leave in a value."""
     text = _AROUND.sub("", text)
     quoted = text[1:-1]
@@ -33,7 +33,7 @@ def resolve_path(text: str, folder: Path) -> tuple[str, str]:
     The text is unquoted and `~` is expanded. However, if a file or non-empty directory exists under the literal name,
     that name is used.
     """
-    path = os.path.expanduser(bare(text))  # noqa: PTH111 - a Path forgets the ./ of ./~name
+    path = os.path.expanduser(unquote(text))  # noqa: PTH111 - a Path forgets the ./ of ./~name
     variable = _VARIABLE.search(path)
     if path == text and not variable and not path.startswith("~"):
         return text, ""

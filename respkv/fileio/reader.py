@@ -24,7 +24,7 @@ class Contents:
     that cannot be read.
     """
 
-    __slots__ = ("_ahead", "_ahead_at", "_ahead_bytes", "_damaged", "_fd", "_path", "_read", "_size")
+    __slots__ = ("_ahead", "_ahead_at", "_ahead_bytes", "_fd", "_make_error", "_path", "_read", "_size")
 
     def __init__(
         self,
@@ -39,7 +39,7 @@ class Contents:
         self._path = path
         self._fd = fd
         self._size = size
-        self._damaged = damaged
+        self._make_error = damaged
         self._ahead_bytes = ahead_bytes
         self._read = read
         self._ahead = b""
@@ -66,9 +66,9 @@ class Contents:
             try:
                 piece = self._read(self._fd, stop - start - len(data), start + len(data))
             except OSError as error:
-                raise self._damaged(self._path, start, f"it cannot be read: {error.strerror}") from error
+                raise self._make_error(self._path, start, f"it cannot be read: {error.strerror}") from error
             if not piece:
-                raise self._damaged(self._path, start + len(data), f"the file ends here instead of at {self._size}")
+                raise self._make_error(self._path, start + len(data), f"the file ends here instead of at {self._size}")
             data = data + piece if data else piece
         return data
 

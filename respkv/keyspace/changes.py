@@ -19,18 +19,18 @@ class Changes:
     applied."""
 
     batch: Batch
-    long_bytes: int = 0
+    large_bytes: int = 0
     hits: int = 0  # counted by `Db.read_string`
     misses: int = 0
     patched: list[bytes] = field(default_factory=list)  # large strings that were partially updated
     raws: set[bytes] = field(default_factory=set)  # strings modified in place: see `respkv.keyspace.strings`
-    stamps: dict[bytes, tuple[int, float]] = field(default_factory=dict)  # see `respkv.shard.state.watches`
+    watch_versions: dict[bytes, tuple[int, float]] = field(default_factory=dict)  # see `respkv.shard.state.watches`
     after: list[Callable[[], None]] = field(default_factory=list)  # called when the entry is applied
 
     @property
     def value_bytes(self) -> int:
         """An upper bound for the size of the written values."""
-        return self.batch.put_bytes + self.long_bytes
+        return self.batch.put_bytes + self.large_bytes
 
     @property
     def are_full(self) -> bool:

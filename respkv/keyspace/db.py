@@ -218,8 +218,8 @@ class Database:
     def expire_at_ms(self, key: bytes) -> int:
         return self._db.expire_at_ms(self._prefix + key)
 
-    def require_certainty(self, key: bytes) -> None:
-        self._db.require_certainty(self._prefix + key)
+    def check_expiry_applied(self, key: bytes) -> None:
+        self._db.check_expiry_applied(self._prefix + key)
 
     def idle_ms(self, key: bytes) -> int:
         return self._db.idle_ms(self._prefix + key)

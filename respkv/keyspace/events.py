@@ -105,7 +105,7 @@ class Observer:
                 self.writing(db, key, puts=True)
             self.event(STRING, b"set", key)
 
-    def applying(self, keys: Iterable[bytes], *, flushed: bool) -> None:
+    def before_apply(self, keys: Iterable[bytes], *, flushed: bool) -> None:
         """Called when an entry that was executed on another node writes `keys`."""
         self.flushed = self.flushed or flushed
         self.writers.update(dict.fromkeys(keys, b""))

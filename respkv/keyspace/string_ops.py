@@ -10,7 +10,7 @@ from respkv.keyspace.values import STRING
 from respkv.keyspace.view import NO_EXPIRY, Found, length_of
 from respkv.keyspace.write_txn import WriteTxn
 from respkv.storage.batch import Patch, is_expiry
-from respkv.storage.engine import LONG_BYTES, Engine
+from respkv.storage.engine import LARGE_BYTES, Engine
 
 
 class StringOps(WriteTxn):
@@ -53,7 +53,7 @@ class StringOps(WriteTxn):
     def set_strings(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         """Sets each of `keys` to a string without expiry."""
         changes = self._begin_write()
-        if self.observer is not None or changes.raws or changes.stamps:
+        if self.observer is not None or changes.raws or changes.watch_versions:
             for key, value in zip(keys, values, strict=True):
                 self.set_string(key, value)
         else:
@@ -65,20 +65,20 @@ class StringOps(WriteTxn):
         if self.observer is not None:
             self.observer.before_encoded_puts(self, keys)
         changes = self._begin_write()
-        changes.long_bytes += len(records)
+        changes.large_bytes += len(records)
         changes.batch.put_encoded([], keys, sizes, records)
         self._mark_ready(keys)
         changes.raws.difference_update(keys)
-        if changes.stamps:
+        if changes.watch_versions:
             for key in keys:
-                changes.stamps.pop(key, None)
+                changes.watch_versions.pop(key, None)
 
     def put_long(self, key: bytes, value: list[memoryview]) -> None:
         """Executes a plain SET whose value is given in chunks."""
         if self.observer is not None:
             self.observer.before_encoded_puts(self, [key])
         changes = self._begin_write(key)
-        changes.long_bytes += sum(map(len, value))
+        changes.large_bytes += sum(map(len, value))
         changes.batch.put_long(0, key, value)
 
     def append_to(self, key: bytes, data: bytes, length_max: int) -> int:
@@ -90,7 +90,7 @@ class StringOps(WriteTxn):
         length = len(found) if isinstance(found, bytes) else self.string_length(key) or 0
         if length + len(data) > length_max:
             raise errors.string_too_long()
-        if not isinstance(found, bytes) or length >= LONG_BYTES:
+        if not isinstance(found, bytes) or length >= LARGE_BYTES:
             return self.write_part(key, length, data)
         self.set_string(key, found + data, raw=True)
         return length + len(data)
@@ -115,7 +115,7 @@ class StringOps(WriteTxn):
     def _patch(self, key: bytes, found: Found | None) -> Patch | None:
         """The `Patch` that collects the changes to a large string; None if `key` has to be rewritten in full. `found`
         is the result of `_find`."""
-        if isinstance(found, bytes) and len(found) < LONG_BYTES:
+        if isinstance(found, bytes) and len(found) < LARGE_BYTES:
             return None
         if isinstance(found, Patch):
             self._begin_write(key)
@@ -125,7 +125,7 @@ class StringOps(WriteTxn):
         state = self._batch.changes.get(key)
         if not (state is None or is_expiry(state)) or (not isinstance(found, bytes) and found.type != STRING):
             return None
-        if (len(found) if isinstance(found, bytes) else length_of(found)) < LONG_BYTES:
+        if (len(found) if isinstance(found, bytes) else length_of(found)) < LARGE_BYTES:
             return None
         changes = self._begin_write(key)
         changes.patched.append(key)

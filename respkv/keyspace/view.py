@@ -26,7 +26,7 @@ from respkv.reply import RespError
 from respkv.reply_limit import Meter
 from respkv.storage.batch import Batch, Patch, is_expiry
 from respkv.storage.engine import Engine, ExpiryIndex, Measure
-from respkv.storage.record import LongRecord, Record
+from respkv.storage.record import LargeRecord, Record
 
 NO_EXPIRY: Final = 0
 
@@ -58,7 +58,7 @@ class ReadView:
         self.suspender = Suspender()
         self._strings = LargeStringCache(engine)
         self._find_applied = engine.find
-        self._cached = engine.cache.at_hand
+        self._cached = engine.cache.get_cached
         self._batch: Batch | None = None
         self._source: Engine | Batch = engine
 
@@ -90,7 +90,7 @@ class ReadView:
         elif isinstance(state, bytes):
             return state
         else:
-            found = Record(STRING, NO_EXPIRY, state.value) if isinstance(state, LongRecord) else state
+            found = Record(STRING, NO_EXPIRY, state.value) if isinstance(state, LargeRecord) else state
         return None if not found.type or 0 < found.expire_ms <= self.now_ms else found
 
     def lookup(self, key: bytes) -> Record | None:
@@ -134,7 +134,7 @@ class ReadView:
     def _expire_of(self, key: bytes) -> int:
         return (self.engine.expiry(key) or 0) if self._batch is None else self._batch.expire_of(key)
 
-    def require_certainty(self, key: bytes) -> None:
+    def check_expiry_applied(self, key: bytes) -> None:
         """Raises `ReadNeedsLog` if a read would find `key` expired, but no applied entry has reached its expiry
         time."""
         if self._batch is None and self.engine.clock_ms < (self.engine.expiry(key) or 0) <= self.now_ms:
@@ -185,7 +185,7 @@ class ReadView:
         one, meter = self._string_or_none, Meter()
         if self._batch is not None:
             return meter.collect(map(one, keys))
-        found = zip(keys, map(self.engine.cache.at_hand, keys), strict=True)
+        found = zip(keys, map(self.engine.cache.get_cached, keys), strict=True)
         return [value if isinstance(value, bytes) else meter.add(one(key)) for key, value in found]
 
     def _string_or_none(self, key: bytes) -> bytes | None:

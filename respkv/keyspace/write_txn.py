@@ -117,9 +117,9 @@ class WriteTxn(ReadView):
         return self._begin_write().batch
 
     @property
-    def stamps(self) -> dict[bytes, tuple[int, float]]:
-        """The `Changes.stamps` of the open write transaction."""
-        return self._begin_write().stamps
+    def watch_versions(self) -> dict[bytes, tuple[int, float]]:
+        """The `Changes.watch_versions` of the open write transaction."""
+        return self._begin_write().watch_versions
 
     @property
     def is_full(self) -> bool:
@@ -143,8 +143,8 @@ class WriteTxn(ReadView):
                 self.ready[key] = None
             if changes.raws and not keeps_value:
                 changes.raws.discard(key)
-            if changes.stamps:
-                changes.stamps.pop(key, None)
+            if changes.watch_versions:
+                changes.watch_versions.pop(key, None)
         return changes
 
     def _mark_ready(self, keys: Iterable[bytes]) -> None:

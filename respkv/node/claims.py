@@ -84,7 +84,7 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
     your_incarnation: str | None
 
     @property
-    def takes_part(self) -> bool:
+    def participates(self) -> bool:
         return self.state in {State.MEMBER, State.JOINING}
 
     def includes(self, run: Run) -> bool:

@@ -109,7 +109,7 @@ class NodeCore:
 
     Attributes:
         replicas: this node's replicas by shard number.
-        proposers: one for every shard of the cluster, in order, whether or not it has a replica here.
+        handles: one for every shard of the cluster, in order, whether or not it has a replica here.
     """
 
     def __init__(self, live: Live, topology: Topology, directory: DataDirectory, environment: Environment) -> None:
@@ -130,9 +130,9 @@ class NodeCore:
             shard.id: self._make_replica(shard, directory.identity) for shard in topology.shards_of(config.node)
         }
         environment.disk.sync_dir(config.dir)  # makes the journal's and the replicas' directory entries durable
-        self.proposers = [self._proposer(shard) for shard in topology.shards]
+        self.handles = [self._handle(shard) for shard in topology.shards]
         self._headroom = DiskSpaceMonitor(
-            live, environment.disk, [replica.proposer for replica in self.replicas.values()]
+            live, environment.disk, [replica.handle for replica in self.replicas.values()]
         )
         groups = {shard: replica.group for shard, replica in self.replicas.items()}
         self.journal_sync = JournalSync(live, self.journal, groups, environment.make_syncer)
@@ -150,7 +150,7 @@ class NodeCore:
         self.peers.gate = _FatalGate(self.vetting, environment.fatal)
         self.server = self._make_server()
         self._handlers = self._register_handlers()
-        self.scheduler.attach(self.server, self.peers, self.journal, self.journal_sync.syncer.end_turn)
+        self.scheduler.attach(self.server, self.peers, self.journal, self.journal_sync.syncer.end_iteration)
         self.server.shared_users.start()
 
     # -- assembly
@@ -173,14 +173,14 @@ class NodeCore:
             unix_ms=self.time_of_day.now_ms,
         )
 
-    def _proposer(self, shard: Shard) -> ShardHandle:
+    def _handle(self, shard: Shard) -> ShardHandle:
         replica = self.replicas.get(shard.id)
         if replica is not None:
-            return replica.proposer
+            return replica.handle
         wake, now = self.scheduler.schedule, self._environment.now
-        proposer = ShardHandle(shard, self.config.node, None, None, send=self.peers.send, wake=wake, now=now)
-        self.scheduler.remote.append(proposer)
-        return proposer
+        handle = ShardHandle(shard, self.config.node, None, None, send=self.peers.send, wake=wake, now=now)
+        self.scheduler.remote.append(handle)
+        return handle
 
     def _make_server(self) -> Server:
         environment = self._environment
@@ -188,7 +188,7 @@ class NodeCore:
             self.live,
             self.topology,
             self.config.node,
-            self.proposers,
+            self.handles,
             list(self.replicas.values()),
             self.journal,
             self.peers,
@@ -198,7 +198,7 @@ class NodeCore:
         server.sync_journal = self.journal_sync.request
         server.shared_users = users.SharedUsers(
             server.access,
-            self.proposers[users.SHARD],
+            self.handles[users.SHARD],
             self.replicas.get(users.SHARD),
             self.peers,
             self.config.dir / "users",
@@ -208,9 +208,9 @@ class NodeCore:
         return server
 
     def _register_handlers(self) -> HandlerRegistry:
-        server, handlers = self.server, HandlerRegistry(len(self.proposers))
+        server, handlers = self.server, HandlerRegistry(len(self.handles))
         handlers.register(raft_messages.SHAPES, self._to_replica)
-        handlers.register(shard_messages.SHAPES, self._to_proposer)
+        handlers.register(shard_messages.SHAPES, self._to_shard_handle)
         handlers.register(acks.SHAPES, server.acks.receive)
         handlers.register(users.SHAPES, server.shared_users.receive)
         handlers.register(peer_messages.SHAPES, server.peer_messages.receive)
@@ -244,8 +244,8 @@ class NodeCore:
         except LogDivergence:
             self.vetting.diverged(peer, shard)
 
-    def _to_proposer(self, peer: str, message: Any) -> None:
-        self.proposers[message[1]].receive(peer, message)
+    def _to_shard_handle(self, peer: str, message: Any) -> None:
+        self.handles[message[1]].receive(peer, message)
 
     # -- link events
 
@@ -280,8 +280,8 @@ class NodeCore:
         self.server.link_down(peer)
         for replica in self.replicas.values():
             replica.link_down(peer)
-        for proposer in self.scheduler.remote:
-            proposer.link_lost(peer)
+        for handle in self.scheduler.remote:
+            handle.link_lost(peer)
         self.server.shared_users.link_down(peer)
 
     def _correct_shard_count(self, fingerprint: str) -> None:
@@ -297,12 +297,12 @@ class NodeCore:
             for replica in self.replicas.values():
                 replica.tick()
         if self._ticks % SLOW_TICK_EVERY == 0:
-            self._headroom.look()
+            self._headroom.poll()
             self.server.tick()
             self.server.shared_users.tick()
             self.server.readiness.tick()
-            for proposer in self.proposers:
-                proposer.tick()
+            for handle in self.handles:
+                handle.tick()
         self._ticks += 1
 
     def maintain(self) -> None:
@@ -311,7 +311,7 @@ class NodeCore:
         self.server.close_idle()
         self.server.outbox.tick()
         self.server.stats.sample()
-        self.server.client_limits.look()
+        self.server.client_limits.poll()
         self.vetting.review()
         self.journal.release()
         for replica in self.replicas.values():

@@ -32,9 +32,9 @@ class Syncer(Protocol):
         """Syncs in the background."""
 
     def request_at_once(self, descriptors: tuple[int, ...], sequence: int) -> None:
-        """Syncs in the next `end_turn` if the disk is fast, and otherwise in the background."""
+        """Syncs in the next `end_iteration` if the disk is fast, and otherwise in the background."""
 
-    def end_turn(self) -> None:
+    def end_iteration(self) -> None:
         """Executes the inline sync of this loop iteration, if one was requested."""
 
     def stop(self) -> None:

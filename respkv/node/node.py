@@ -257,7 +257,7 @@ class Node:
 
     def _share_descriptors(self) -> None:
         """Limits clients to the descriptors that files leave, and closes some if the spare descriptors are used up."""
-        self._connection_limit.look()
+        self._connection_limit.poll()
         if self._disk.refill():
             self.core.server.close_surplus()
 
@@ -308,11 +308,11 @@ class Node:
         await self._wait_while(self._is_transferring, deadline)
         server.close_blocked()
         for connection in list(server.clients.values()):
-            connection.close_when_answered()
+            connection.close_when_drained()
         await self._wait_while(self._busy, deadline)
         core.vetting.stopping()
         await core.peers.leave()
-        await self._wait_while(self._owes_responses, deadline)
+        await self._wait_while(self._has_pending_responses, deadline)
         for task in self._tasks:
             task.cancel()
         for connection in list(server.clients.values()):
@@ -339,15 +339,15 @@ class Node:
         """Returns whether a leadership transfer away from this node is in progress."""
         return any(replica.group.leader and replica.group.transferring for replica in self.core.replicas.values())
 
-    def _owes_responses(self) -> bool:
+    def _has_pending_responses(self) -> bool:
         """Returns whether another node is waiting for the result of a forwarded request."""
-        return any(replica.proposer.outcomes.owes for replica in self.core.replicas.values())
+        return any(replica.handle.inflight.has_pending_responses for replica in self.core.replicas.values())
 
     def _busy(self) -> bool:
         """Returns whether any peer or client is still waiting for this node."""
-        withdrawing = any(proposer.blocked for proposer in self.core.proposers)
+        withdrawing = any(handle.blocked for handle in self.core.handles)
         waiting = bool(self.core.server.busy_clients())
-        return self._is_transferring() or self._owes_responses() or withdrawing or waiting
+        return self._is_transferring() or self._has_pending_responses() or withdrawing or waiting
 
 
 def _tune_garbage_collector() -> None:

@@ -27,7 +27,7 @@ class Scheduler:
         fatal: called with any exception that escapes the work.
 
     Attributes:
-        remote: the proposers of the shards that have no replica on this node.
+        remote: the shard handles of the shards that have no replica on this node.
         is_closed: set when the node has shut down; `run` then does nothing.
     """
 
@@ -75,16 +75,16 @@ class Scheduler:
             return
         server, peers = self._server, self._peers
         try:
-            server.begin_turn()
+            server.begin_iteration()
             self._scheduled = False
             dirty, self._dirty = self._dirty, []
-            self._pace.look(sum([replica.proposer.gathered for replica in dirty]))
-            if any(replica.leading.is_suspended for replica in dirty):
-                server.send_posted()  # the next slice of the suspended command takes several milliseconds
+            self._pace.poll(sum([replica.handle.batched for replica in dirty]))
+            if any(replica.leader_role.is_suspended for replica in dirty):
+                server.send_queued()  # the next slice of the suspended command takes several milliseconds
             for replica in dirty:
                 replica.pump()
-            for proposer in self.remote:
-                proposer.pump()
+            for handle in self.remote:
+                handle.pump()
             peers.flush()
             self._journal.flush()
             server.send_answers()
@@ -97,13 +97,13 @@ class Scheduler:
                 replica.acknowledge_durable()
             server.send_answers()
             # Only a replica that was woken by the sync alone can be idle now.
-            self._dirty = woken[:waiting] + [replica for replica in woken[waiting:] if not replica.goes_idle()]
+            self._dirty = woken[:waiting] + [replica for replica in woken[waiting:] if not replica.try_idle()]
             self._scheduled = scheduled
             if self._dirty:
                 self.schedule()
             for replica in dirty + woken:
-                replica.apply_answered()
+                replica.apply_acknowledged()
         except Exception as error:  # noqa: BLE001 - after a failed apply the state cannot be trusted
             self._fatal(error)
             return
-        server.end_turn()
+        server.end_iteration()

@@ -272,7 +272,7 @@ class Vetting:
     def _accepts(self, name: str, peer: _Peer) -> bool:
         mine, theirs = peer.sent, peer.claim
         assert mine is not None
-        if peer.conflict or not mine.takes_part:
+        if peer.conflict or not mine.participates:
             return False
         if theirs is None:
             return True
@@ -281,7 +281,7 @@ class Vetting:
                 f"{self._directory} is empty, but node {name} remembers another directory of this node. Check that"
                 f" the disk is mounted and that `dir` is correct. {self._remedy}"
             )
-        if not theirs.takes_part or mine.state is theirs.state is State.JOINING:
+        if not theirs.participates or mine.state is theirs.state is State.JOINING:
             return False
         if reason := claims.fork(mine, theirs):
             self._conflict(name, reason, counts_against_us=True)
@@ -369,11 +369,11 @@ class Vetting:
             if peer.claim and peer.sent and peer.claim.state is State.MEMBER and _are_compatible(peer.sent, peer.claim)
         ]
         named = Counter(filter(None, theirs))
-        hears_all = len(theirs) == len(self._others)
+        has_all_claims = len(theirs) == len(self._others)
         for cluster, nodes in named.items():
-            if 2 * nodes > len(self._others) or (hears_all and len(named) == 1):
+            if 2 * nodes > len(self._others) or (has_all_claims and len(named) == 1):
                 self._store(replace(self.manifest, cluster=cluster))
-        if hears_all and not named and self._node == self.manifest.members[0]:
+        if has_all_claims and not named and self._node == self.manifest.members[0]:
             self._store(replace(self.manifest, cluster=manifest.new_id()))
 
     # -- copies
@@ -409,7 +409,7 @@ class Vetting:
         contents = self.manifest.restored_from
         theirs = [peer.claim for peer in self._peers.values() if peer.claim is not None]
         ready = [claim for claim in theirs if claim.contents == contents and claim.state is not State.COPY]
-        finished = [claim for claim in theirs if claim.takes_part and claim.restored_from == contents]
+        finished = [claim for claim in theirs if claim.participates and claim.restored_from == contents]
         if len(ready) == len(self._others) or any(claim.your_run is None for claim in finished):
             restored = replace(self.manifest, directory=manifest.new_id(), restoring=False, replaces=True, joined=True)
             self._begin_run(replace(restored, runs={}, seen={}, confirmed={}))

@@ -15,10 +15,10 @@ from collections.abc import Callable
 
 from respkv.raft.clock import NEVER, Clock
 from respkv.raft.messages import (
-    ASIDE,
     EXTEND_TIMEOUT,
     PREVOTE,
     PREVOTED,
+    STOPPING,
     TIMEOUT_NOW,
     VOTE,
     VOTED,
@@ -41,7 +41,7 @@ class Elections:
         heard: when this replica last heard from a leader.
         prevotes: during a PreVote, the proposed term and the replicas that have granted it.
         stands: false once this node is shutting down and must not become the leader.
-        aside: the other replicas that are shutting down. Each is forgotten when its link closes.
+        stopping_peers: the other replicas that are shutting down. Each is forgotten when its link closes.
         transferred_term: the latest term whose leader is known to have transferred its leadership; -1 if none.
     """
 
@@ -51,7 +51,7 @@ class Elections:
         self.heard = Clock.now() if others else NEVER
         self.prevotes: tuple[int, set[str]] | None = None
         self.stands = True
-        self.aside: set[str] = set()
+        self.stopping_peers: set[str] = set()
         self.transferred_term = -1
         self._shard = shard
         self._core = core
@@ -80,7 +80,7 @@ class Elections:
         self._extension = name, message.term, Clock.now() + message.seconds
 
     def link_down(self, name: str) -> None:
-        self.aside.discard(name)
+        self.stopping_peers.discard(name)
         if self._extension[0] == name:
             self._extension = "", -1, NEVER
 
@@ -145,7 +145,7 @@ class Elections:
         """Stops campaigning before a shutdown, and tells the others not to transfer leadership to it."""
         self.stands = False
         for name in self._core.nodes:
-            self._send(name, Stopping(ASIDE, self._shard))
+            self._send(name, Stopping(STOPPING, self._shard))
 
     def name_transferee(self, name: str) -> None:
         """Tells the replica on node `name` to campaign immediately."""
@@ -202,7 +202,7 @@ class Transfer:
         self._core = core
         self._send = send
         self._until = NEVER
-        self._told = False
+        self._timeout_now_sent = False
 
     def begin(self, target: str) -> bool:
         """Starts a transfer. Returns False if one is in progress, `target` is unknown, or on a follower."""
@@ -210,7 +210,7 @@ class Transfer:
         if not core.leader or target not in core.nodes or self.target is not None:
             return False
         self.target = target
-        self._told = False
+        self._timeout_now_sent = False
         self._until = Clock.now() + core.timing.election_min
         return True
 
@@ -218,12 +218,12 @@ class Transfer:
     def is_due(self) -> bool:
         """Whether the target has the whole log and has not been told to campaign yet."""
         target = self.target
-        return target is not None and not self._told and self._core.matched(target) == self._core.log[-1][1]
+        return target is not None and not self._timeout_now_sent and self._core.matched(target) == self._core.log[-1][1]
 
     def send_timeout_now(self) -> None:
         """Tells the target to campaign. The lease must have been given up first."""
         assert self.target is not None
-        self._told = True
+        self._timeout_now_sent = True
         self._send(self.target, TimeoutNow(TIMEOUT_NOW, self._shard, self._core.term))
 
     def give_up(self, name: str) -> None:

@@ -38,10 +38,10 @@ from respkv.raft.log import ShardLog, VoterStatus
 from respkv.raft.messages import (
     ACK,
     APPEND,
-    ASIDE,
     EXTEND_TIMEOUT,
     PREVOTE,
     PREVOTED,
+    STOPPING,
     TIMEOUT_NOW,
     VOTE,
     VOTED,
@@ -57,7 +57,7 @@ __all__ = ["DRIFT", "MESSAGE_BYTES", "WINDOW_BYTES", "Clock", "Group", "LogDiver
 
 APPLY_BYTES = 8 << 20  # the limit per `pump`, so that catching up does not block the event loop
 
-ApplyLong = Callable[[int, int, bytes, list[memoryview]], bool]
+ApplyChunked = Callable[[int, int, bytes, list[memoryview]], bool]
 
 
 class Group(PySyncObjAdapter):
@@ -70,13 +70,11 @@ class Group(PySyncObjAdapter):
         shard_log: the shard's log from the node's journal.
         applied: the last index that the state machine has stored; applying resumes after it.
         apply: called as `apply(index, term, command)` for each committed entry.
-        apply_long: called as `apply_long(index, term, head, body)` for each committed large command, in every `pump`
-            until it returns True. It requests those pumps itself.
-        send: called as `send(node_id, message)`; may drop the message.
-        wake: requests a `pump` in this loop iteration.
-        role_changed: called after leadership was gained or lost.
-        eager: campaign before the other replicas do; set on the shard's preferred leader.
-        lease: whether to trust the lease. If false, `lease_until` stays in the past and reads wait for `confirmed`.
+        apply_chunked: called as `apply_chunked(index, term, head, body)` for each committed large command, in every
+        `pump` until it returns True. It requests those pumps itself. send: called as `send(node_id, message)`; may drop
+        the message. wake: requests a `pump` in this loop iteration. role_changed: called after leadership was gained or
+        lost. eager: campaign before the other replicas do; set on the shard's preferred leader. lease: whether to trust
+        the lease. If false, `lease_until` stays in the past and reads wait for `confirmed`.
 
     Attributes:
         lease_until: on a leader, the time until which reads may be served locally.
@@ -92,7 +90,7 @@ class Group(PySyncObjAdapter):
         applied: int,
         *,
         apply: Callable[[int, int, bytes], None],
-        apply_long: ApplyLong | None = None,
+        apply_chunked: ApplyChunked | None = None,
         send: Callable[[str, Message], None],
         wake: Callable[[], None],
         role_changed: Callable[[], None] = lambda: None,
@@ -105,7 +103,7 @@ class Group(PySyncObjAdapter):
         self.lease_until = NEVER
         self.confirmed = NEVER
         self._apply = apply
-        self._apply_long = apply_long
+        self._apply_chunked = apply_chunked
         self._appending: ChunkedAppend | None = None
         self._wake = wake
         self._role_changed = role_changed
@@ -143,7 +141,7 @@ class Group(PySyncObjAdapter):
 
     def may_lead(self, name: str) -> bool:
         """On a leader, returns whether the replica on node `name` could take over once it has the whole log."""
-        return self.is_connected(name) and name not in self.learners and name not in self.elections.aside
+        return self.is_connected(name) and name not in self.learners and name not in self.elections.stopping_peers
 
     # -- operations
 
@@ -293,8 +291,8 @@ class Group(PySyncObjAdapter):
                 self._give_up_lease()
                 self._transfer.send_timeout_now()
 
-    def _append_chunks(self, long: ChunkedAppend) -> None:
-        over, more = long.advance(self.log, self.term, self.commit)
+    def _append_chunks(self, chunked: ChunkedAppend) -> None:
+        over, more = chunked.advance(self.log, self.term, self.commit)
         if over:
             self._appending = None
         if over or more:
@@ -327,8 +325,8 @@ class Group(PySyncObjAdapter):
         if not head:
             self._apply(index, term, b"".join(body))
             return True
-        assert self._apply_long is not None
-        return self._apply_long(index, term, head, body)
+        assert self._apply_chunked is not None
+        return self._apply_chunked(index, term, head, body)
 
     def durable_advanced(self) -> None:
         """Sends the messages that were waiting for log entries, or the term and vote, to become durable."""
@@ -403,13 +401,13 @@ class Group(PySyncObjAdapter):
             return
         self.replicator.acknowledged(name, next_index, sent, success=success, reset=reset)
         has_lease = self.lease_until > Clock.now()
-        if self.lease.answered(name, sent):
+        if self.lease.record_ack(name, sent):
             self._refresh_lease()
         if self._has_work() or self.next[self.nodes[name]] <= self.log[-1][1] or not has_lease:
             self._wake()
 
     def _on_stopping(self, name: str) -> None:
-        self.elections.aside.add(name)
+        self.elections.stopping_peers.add(name)
         self._transfer.give_up(name)
 
     def _has_work(self) -> bool:
@@ -430,6 +428,6 @@ _RECEIVERS: dict[int, Callable[[Group, str, Any], None]] = {
     PREVOTE: lambda group, name, message: group.elections.on_prevote(name, message),
     PREVOTED: lambda group, name, message: group.elections.on_prevoted(name, message),
     TIMEOUT_NOW: lambda group, name, message: group.elections.on_timeout_now(name, message),
-    ASIDE: lambda group, name, _: group._on_stopping(name),
+    STOPPING: lambda group, name, _: group._on_stopping(name),
     EXTEND_TIMEOUT: lambda group, name, message: group.elections.on_extend_timeout(name, message),
 }

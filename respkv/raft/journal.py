@@ -38,9 +38,9 @@ from respkv.raft.segment import (
     HEAD_BYTES,
     SALT_BYTES,
     Frame,
+    FrameKey,
     Head,
     JournalCorrupt,
-    Stamp,
     encode_frame,
     head_of,
     list_segments,
@@ -73,7 +73,7 @@ class _Segment:
     """An open segment file.
 
     Attributes:
-        stamp: the mark and CRC seed of its frames.
+        frame_key: the mark and CRC seed of its frames.
         size: the offset up to which frames may be written.
         last: the sequence number of its newest frame.
         asked: the sequence number of the newest sync request that included it.
@@ -81,7 +81,7 @@ class _Segment:
     """
 
     number: int
-    stamp: Stamp
+    frame_key: FrameKey
     path: Path
     fd: int
     size: int
@@ -344,7 +344,7 @@ class Journal:
         for shard_log in self.logs.values():
             parts += shard_log.checkpoint()
             parts += shard_log.entries_as_records()
-        opening = head.encode() + encode_frame(head.stamp, HEAD_BYTES, self.sequence + 1, self.sequence, parts)
+        opening = head.encode() + encode_frame(head.frame_key, HEAD_BYTES, self.sequence + 1, self.sequence, parts)
         path = segment_path(self.directory, number)
         temporary = path.with_suffix(".tmp")
         fd = self._disk.create(temporary)
@@ -367,7 +367,7 @@ class Journal:
         self.synced = self.sequence
         self._at = len(opening)
         top = {shard: shard_log.last_index for shard, shard_log in self.logs.items()}
-        segment = _Segment(number, head.stamp, path, fd, size, last=self.sequence, top=top)
+        segment = _Segment(number, head.frame_key, path, fd, size, last=self.sequence, top=top)
         self._segments = [segment]
         self._unsynced = [segment]
         for _, stale in old:
@@ -382,7 +382,7 @@ class Journal:
                 self._disk.unlink(path)
                 continue
             fd = self._disk.open(path)
-            segment = _Segment(number, head.stamp, path, fd, os.fstat(fd).st_size)
+            segment = _Segment(number, head.frame_key, path, fd, os.fstat(fd).st_size)
             self._segments.append(segment)
             self._unsynced.append(segment)
             self._salt = head.salt
@@ -390,7 +390,7 @@ class Journal:
         segments = {segment.path: segment for segment in self._segments}
         for frame in frames:
             segment = segments[frame.file]
-            again = encode_frame(segment.stamp, frame.offset, frame.sequence, frame.synced, [frame.body])
+            again = encode_frame(segment.frame_key, frame.offset, frame.sequence, frame.synced, [frame.body])
             self._disk.write(segment.fd, again, frame.offset)
             segment.last = frame.sequence
             for kind, shard, index, _, _ in frame.records():
@@ -422,7 +422,7 @@ class Journal:
         frame_bytes = FRAME.size + sum(map(len, parts))
         if self._at + frame_bytes > self._segments[-1].size:
             self._roll(frame_bytes)
-        self._append(encode_frame(self._segments[-1].stamp, self._at, self.sequence + 1, self.synced, parts))
+        self._append(encode_frame(self._segments[-1].frame_key, self._at, self.sequence + 1, self.synced, parts))
 
     def _append(self, frame: bytes) -> None:
         """Writes a frame, padded with zeros to the end of the page.
@@ -442,7 +442,7 @@ class Journal:
         parts: list[bytes] = []
         for shard_log in self.logs.values():
             parts += shard_log.checkpoint()
-        opening = head.encode() + encode_frame(head.stamp, HEAD_BYTES, self.sequence + 1, self.synced, parts)
+        opening = head.encode() + encode_frame(head.frame_key, HEAD_BYTES, self.sequence + 1, self.synced, parts)
         needed = len(opening) + frame_bytes
         path = segment_path(self.directory, number)
         if self._spare is not None and needed <= self._segment_bytes:
@@ -453,7 +453,7 @@ class Journal:
             fd = self._disk.create(path)
             size = self._allocate(fd, needed)
         self._disk.sync_dir(self.directory)
-        segment = _Segment(number, head.stamp, path, fd, size)
+        segment = _Segment(number, head.frame_key, path, fd, size)
         self._segments.append(segment)
         self._unsynced.append(segment)
         self._at = 0

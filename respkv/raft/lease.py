@@ -23,25 +23,25 @@ class Lease:
     """
 
     def __init__(self, others: Iterable[str], election_min_s: float, *, used: bool) -> None:
-        self._answered = dict.fromkeys(others, NEVER)
+        self._acknowledged = dict.fromkeys(others, NEVER)
         self._lasts_s = election_min_s * DRIFT
         self._used = used
         self._given_up_in = -1
 
     def start_over(self) -> None:
         """Discards all acknowledgements after leadership was gained or lost."""
-        self._answered = dict.fromkeys(self._answered, NEVER)
+        self._acknowledged = dict.fromkeys(self._acknowledged, NEVER)
 
-    def answered(self, name: str, sent: float) -> bool:
+    def record_ack(self, name: str, sent: float) -> bool:
         """Records that follower `name` acknowledged the message sent at `sent`. Returns whether that is its newest."""
-        news = sent > self._answered[name]
+        news = sent > self._acknowledged[name]
         if news:
-            self._answered[name] = sent
+            self._acknowledged[name] = sent
         return news
 
     def confirmed(self) -> float:
         """Returns the latest send time that a majority, counting this replica, has acknowledged."""
-        others = sorted(self._answered.values(), reverse=True)
+        others = sorted(self._acknowledged.values(), reverse=True)
         needed = (len(others) + 1) // 2
         return others[needed - 1] if needed else Clock.now()
 
@@ -53,4 +53,4 @@ class Lease:
         """Returns when the lease of the leader of `term` expires, or None if it has no lease."""
         if not self._used or term == self._given_up_in:
             return None
-        return confirmed + self._lasts_s if self._answered else float("inf")
+        return confirmed + self._lasts_s if self._acknowledged else float("inf")

@@ -69,7 +69,7 @@ _HEAD = struct.Struct("<8s16sQB3x")
 _U32 = struct.Struct("<I")
 HEAD_BYTES = _HEAD.size + _U32.size
 
-Stamp = tuple[bytes, int]
+FrameKey = tuple[bytes, int]
 """The mark and the CRC seed of one segment's frames."""
 
 
@@ -126,19 +126,20 @@ class Head(NamedTuple):
         return cls(salt, number, bool(fresh)) if magic in (MAGIC, EARLIER) else None
 
     @property
-    def stamp(self) -> Stamp:
-        return stamp_of(self.salt, self.number)
+    def frame_key(self) -> FrameKey:
+        return frame_key_of(self.salt, self.number)
 
 
-def stamp_of(salt: bytes, number: int) -> Stamp:
+def frame_key_of(salt: bytes, number: int) -> FrameKey:
     """Returns the mark and CRC seed of segment `number`, which cannot be predicted without the salt."""
     digest = blake2b(number.to_bytes(8, "little"), key=salt, digest_size=8).digest()
     return digest[:4], int.from_bytes(digest[4:], "little")
 
 
-def encode_frame(stamp: Stamp, offset: int, sequence: int, synced: int, parts: list[bytes]) -> bytes:
-    """Encodes the concatenation of `parts` as a frame that is valid at `offset` of the segment with this `stamp`."""
-    mark, seed = stamp
+def encode_frame(frame_key: FrameKey, offset: int, sequence: int, synced: int, parts: list[bytes]) -> bytes:
+    """Encodes the concatenation of `parts` as a frame that is valid at `offset` of the segment with this
+    `frame_key`."""
+    mark, seed = frame_key
     body = b"".join(parts)
     crc = crc32(body, crc32(FRAME_REST.pack(len(body), sequence, synced), seed + offset & 0xFFFFFFFF))
     return FRAME.pack(mark, crc, len(body), sequence, synced) + body
@@ -164,7 +165,7 @@ def scan(directory: Path) -> tuple[list[Frame], tuple[Path, int] | None]:
     frames: list[Frame] = []
     for position, (number, path) in enumerate(segments):
         missing = frames[-1].sequence + 1 if frames else None
-        got, end = _frames_of(path, stamp_of(salt, number), missing)
+        got, end = _frames_of(path, frame_key_of(salt, number), missing)
         frames += got
         if not frames:
             raise JournalCorrupt(path, end, "the oldest segment's first frame is corrupt")
@@ -199,16 +200,16 @@ def _continues(number: int, path: Path, salt: bytes, sequence: int) -> bool:
     if head_of(number, path) != head:
         return False
     with _opened(path) as data:
-        frame = _read_frame(path, data, head.stamp, HEAD_BYTES)
+        frame = _read_frame(path, data, head.frame_key, HEAD_BYTES)
     return frame is not None and frame.sequence == sequence
 
 
-def _frames_of(path: Path, stamp: Stamp, expected: int | None) -> tuple[list[Frame], int]:
+def _frames_of(path: Path, frame_key: FrameKey, expected: int | None) -> tuple[list[Frame], int]:
     """Returns the consecutive valid frames at the start of a segment and the offset after them."""
     frames: list[Frame] = []
     at = HEAD_BYTES
     with _opened(path) as data:
-        while (frame := _read_frame(path, data, stamp, at)) is not None and expected in (None, frame.sequence):
+        while (frame := _read_frame(path, data, frame_key, at)) is not None and expected in (None, frame.sequence):
             frames.append(frame)
             expected = frame.sequence + 1
             at += FRAME.size + len(frame.body)
@@ -223,10 +224,10 @@ def _classify_tail(segments: list[tuple[int, Path]], salt: bytes, end: int, miss
     """
     path, at, remnant = segments[0][1], end, False
     for number, later in segments:
-        stamp = stamp_of(salt, number)
+        frame_key = frame_key_of(salt, number)
         with _opened(later) as data:
-            while (at := data.find(stamp[0], at)) >= 0:
-                frame = _read_frame(later, data, stamp, at)
+            while (at := data.find(frame_key[0], at)) >= 0:
+                frame = _read_frame(later, data, frame_key, at)
                 if frame is not None and frame.synced >= missing:
                     detail = f"frame {missing} is corrupt, and frame {frame.sequence} shows that it was synced"
                     raise JournalCorrupt(path, end, detail)
@@ -236,8 +237,8 @@ def _classify_tail(segments: list[tuple[int, Path]], salt: bytes, end: int, miss
     return (path, end) if remnant else None
 
 
-def _read_frame(path: Path, data: Contents, stamp: Stamp, at: int) -> Frame | None:
-    mark, seed = stamp
+def _read_frame(path: Path, data: Contents, frame_key: FrameKey, at: int) -> Frame | None:
+    mark, seed = frame_key
     header = data[at : at + FRAME.size]
     if len(header) < FRAME.size or header[:4] != mark:
         return None

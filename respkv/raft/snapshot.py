@@ -158,8 +158,8 @@ class _Incoming:
 class SnapshotReceiver:
     """Receives one snapshot at a time into `directory`.
 
-    `install(index, term)` is called when the snapshot is complete and synced. `room_bytes` returns how much may still
-    be written. It is called repeatedly during a transfer, because other writers use the disk too.
+    `install(index, term)` is called when the snapshot is complete and synced. `available_bytes` returns how much may
+    still be written. It is called repeatedly during a transfer, because other writers use the disk too.
     """
 
     def __init__(
@@ -169,14 +169,14 @@ class SnapshotReceiver:
         disk: Disk,
         send: Callable[[str, Message], bool],
         install: Callable[[int, int], None],
-        room_bytes: Callable[[], float] = lambda: math.inf,
+        available_bytes: Callable[[], float] = lambda: math.inf,
     ) -> None:
         self._shard = shard
         self._directory = directory
         self._disk = disk
         self._send = send
         self._install = install
-        self._room_bytes = room_bytes
+        self._available_bytes = available_bytes
         self._incoming: _Incoming | None = None
 
     @property
@@ -218,7 +218,7 @@ class SnapshotReceiver:
         lengths = [size for _, size in files]
         log.info("snapshot_receiving", shard=self._shard, peer=peer, index=index, bytes=sum(lengths))
         incoming = self._incoming = _Incoming(peer, transfer, index, message.last_term, [], lengths)
-        if not self._has_room(incoming, sum(lengths)):
+        if not self._has_space(incoming, sum(lengths)):
             return
         try:
             self._directory.mkdir(DIRECTORY_MODE, parents=True)
@@ -251,7 +251,7 @@ class SnapshotReceiver:
         if incoming.unsynced_bytes >= SYNC_BYTES or incoming.position > position:
             self._disk.sync(fd)
             incoming.unsynced_bytes = 0
-            if not self._has_room(incoming):
+            if not self._has_space(incoming):
                 return
         self._answer(incoming.peer, incoming.transfer, incoming.received)
 
@@ -268,12 +268,12 @@ class SnapshotReceiver:
         self._install(incoming.index, incoming.term)
         self._answer(incoming.peer, incoming.transfer, chunks + 1)
 
-    def _has_room(self, incoming: _Incoming, needed_bytes: int = 0) -> bool:
+    def _has_space(self, incoming: _Incoming, needed_bytes: int = 0) -> bool:
         """Returns whether `needed_bytes` more fit on the disk. If not, it refuses the transfer."""
-        room = self._room_bytes()
-        if needed_bytes > room:
-            self._refuse(incoming, f"{needed_bytes} more bytes are needed, but only {max(0, room)} are available")
-        return needed_bytes <= room
+        available = self._available_bytes()
+        if needed_bytes > available:
+            self._refuse(incoming, f"{needed_bytes} more bytes are needed, but only {max(0, available)} are available")
+        return needed_bytes <= available
 
     def _refuse_for(self, error: OSError, incoming: _Incoming) -> None:
         """Refuses the transfer if `error` is a lack of space or descriptors, and raises it otherwise.

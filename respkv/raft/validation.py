@@ -19,7 +19,7 @@ SHAPES: Final[dict[int, type[Message]]] = {
     messages.PREVOTE: messages.Prevote,
     messages.PREVOTED: messages.Prevoted,
     messages.TIMEOUT_NOW: messages.TimeoutNow,
-    messages.ASIDE: messages.Stopping,
+    messages.STOPPING: messages.Stopping,
     messages.SNAPSHOT_BEGIN: messages.SnapshotBegin,
     messages.SNAPSHOT_CHUNK: messages.SnapshotChunk,
     messages.SNAPSHOT_END: messages.SnapshotEnd,

@@ -1,6 +1,6 @@
 """The request parser of a connection: a fast tier for well-formed requests, and a strict tier for everything else.
 
-A chunk that contains exactly one short command bypasses both tiers (`respkv.resp.lone`).
+A chunk that contains exactly one short command bypasses both tiers (`respkv.resp.unpipelined`).
 
 The fast tier is `hiredis.Reader`, a reply parser that trusts its peer and is unsafe for a server: it preallocates as
 many elements as a header declares, buffers without limit, has no inline commands, and accepts any RESP type in any
@@ -30,8 +30,8 @@ import hiredis
 
 from respkv.resp.encoder import encode_commands
 from respkv.resp.limits import Limits, ProtocolError
-from respkv.resp.lone import single_command
 from respkv.resp.strict import StrictParser
+from respkv.resp.unpipelined import single_command
 
 __all__ = ["Limits", "Parser", "ProtocolError"]
 
@@ -57,7 +57,7 @@ class Parser:
 
     Attributes:
         at_boundary: whether the client is authenticated and the next chunk starts a command. If so, a chunk that is
-            known to hold exactly one command (`respkv.resp.lone`) may bypass `feed`.
+            known to hold exactly one command (`respkv.resp.unpipelined`) may bypass `feed`.
     """
 
     __slots__ = ("_failure", "_limits", "_reader", "_strict", "at_boundary")

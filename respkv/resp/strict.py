@@ -9,8 +9,8 @@ Counts are decimal without leading zeros or `+`. Empty arrays (`*0`, `*-1`) and 
 Redis, a header ends with `\\r\\n`, not with `\\r` and any byte.
 
 Input accumulates in one growing buffer, so an argument is assembled in linear time and about twice its size in memory,
-however it is split. An argument of `LONG_BYTES` or more gets its own buffer, which becomes the argument without a copy:
-copying half a gigabyte would block the event loop.
+however it is split. An argument of `LARGE_BYTES` or more gets its own buffer, which becomes the argument without a
+copy: copying half a gigabyte would block the event loop.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _DOLLAR: Final = ord("$")
 _NO_BULK: Final = -1
 _LOGIN_COMMANDS: Final = frozenset((b"AUTH", b"HELLO"))
 _UNLIMITED: Final = 1 << 62
-LONG_BYTES: Final = 1 << 20
+LARGE_BYTES: Final = 1 << 20
 
 
 class StrictParser:
@@ -135,7 +135,7 @@ class StrictParser:
         while self._missing:
             if self._bulk_bytes == _NO_BULK and not self._bulk_header():
                 return None
-            argument = self._large_argument() if self._bulk_bytes >= LONG_BYTES else self._argument()
+            argument = self._large_argument() if self._bulk_bytes >= LARGE_BYTES else self._argument()
             if argument is None:
                 return None
             arguments.append(argument)

@@ -250,8 +250,8 @@ class Engine:
     def run(self, function: Any, name: bytes, keys: Sequence[bytes], args: Sequence[bytes], host: Host) -> Reply:
         """Runs a script and returns its reply, or its error annotated with `name`. Re-raises exceptions of `host`."""
         memory, size = self._memory, sum(map(len, keys)) + sum(map(len, args))
-        needs_room = size > memory.limit_bytes >> 3 or memory.used_bytes() > memory.limit_bytes >> 1
-        if needs_room:
+        needs_memory = size > memory.limit_bytes >> 3 or memory.used_bytes() > memory.limit_bytes >> 1
+        if needs_memory:
             memory.collect()
             memory.allow_extra(3 * size)
         self._begin(host)
@@ -266,7 +266,7 @@ class Engine:
         try:
             return self._outcome(result, name)
         finally:
-            if needs_room:
+            if needs_memory:
                 self._recover(None)
 
     def _run_with_tables(self, function: Any, keys: Sequence[bytes], args: Sequence[bytes]) -> Any:
@@ -368,7 +368,7 @@ class Engine:
                     result = function(*args)
                     kind = type(result)
                     if kind is tuple or (kind is bytes and len(result) > SMALL_BYTES):
-                        self._require_room_for(result if kind is tuple else (result,))
+                        self._require_memory_for(result if kind is tuple else (result,))
                     return result
             except BaseException as error:  # noqa: BLE001 - kept for the script, or for `run`
                 self._note_failure(error)
@@ -377,7 +377,7 @@ class Engine:
 
         return call
 
-    def _require_room_for(self, results: tuple[Any, ...]) -> None:
+    def _require_memory_for(self, results: tuple[Any, ...]) -> None:
         if len(results) > _RESULTS_MAX:
             raise LuaError("stack overflow (too many results)")
         self._memory.require(string_bytes(results))

@@ -16,7 +16,7 @@ import structlog
 log = structlog.get_logger()
 
 HANG_S: Final = 10.0
-LOOK_EVERY_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 EXIT_STATUS: Final = 70
 
 
@@ -34,7 +34,7 @@ class Watchdog:
     def _watch(self) -> None:
         seen, since = 0, time.process_time()
         while True:
-            time.sleep(LOOK_EVERY_S)
+            time.sleep(POLL_INTERVAL_S)
             if self.transitions != seen or not self.transitions % 2:
                 seen, since = self.transitions, time.process_time()
             elif time.process_time() - since > HANG_S:

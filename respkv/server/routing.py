@@ -20,29 +20,29 @@ class SlotRouter:
 
     Args:
         node: the ID of this node.
-        proposers: the handle of every shard, indexed by shard ID.
+        handles: the handle of every shard, indexed by shard ID.
         links: the IDs of the nodes that this node is currently connected to.
         moved: builds the MOVED error for a slot, a node and a client.
 
     Attributes:
-        shard_of_slot, proposer_of_slot: lookup tables, exposed for loops that cannot afford a call per key.
-        only_proposer: the handle of the only shard, or None if there are several. It saves hashing the key.
+        shard_of_slot, handle_of_slot: lookup tables, exposed for loops that cannot afford a call per key.
+        only_handle: the handle of the only shard, or None if there are several. It saves hashing the key.
     """
 
     def __init__(
         self,
         topology: Topology,
         node: str,
-        proposers: Sequence[ShardHandle],
+        handles: Sequence[ShardHandle],
         links: Container[str],
         moved: Callable[[int, str, Session], RespError],
     ) -> None:
         self.topology = topology
         self.node = node
-        self.proposers = list(proposers)
+        self.handles = list(handles)
         self.shard_of_slot = bytes(topology.slots)  # compact enough to stay in the CPU cache
-        self.proposer_of_slot = tuple(self.proposers[shard] for shard in topology.slots)
-        self.only_proposer = self.proposers[0] if len(self.proposers) == 1 else None
+        self.handle_of_slot = tuple(self.handles[shard] for shard in topology.slots)
+        self.only_handle = self.handles[0] if len(self.handles) == 1 else None
         self._links = links
         self._moved = moved
 
@@ -52,9 +52,9 @@ class SlotRouter:
         """Returns the ID of the shard that owns `key`."""
         return self.shard_of_slot[slot_of(key)]
 
-    def proposer_of(self, key: bytes) -> ShardHandle:
+    def handle_of(self, key: bytes) -> ShardHandle:
         """Returns the handle of the shard that owns `key`."""
-        return self.proposer_of_slot[slot_of(key)]
+        return self.handle_of_slot[slot_of(key)]
 
     def common_shard(self, session: Session, keys: Sequence[bytes], *, any_slot: bool) -> ShardHandle | None:
         """Returns the shard that owns all of `keys`, or None if they are on several shards.
@@ -64,10 +64,10 @@ class SlotRouter:
         would then depend on slot placement.
         """
         slots = {slot_of(key) for key in keys}
-        if len(slots) > 1 and (session.cluster_view or not (any_slot or self.only_proposer is not None)):
+        if len(slots) > 1 and (session.cluster_view or not (any_slot or self.only_handle is not None)):
             raise errors.cross_slot()
-        proposers = {self.proposer_of_slot[slot] for slot in slots}
-        return proposers.pop() if len(proposers) == 1 else None
+        handles = {self.handle_of_slot[slot] for slot in slots}
+        return handles.pop() if len(handles) == 1 else None
 
     def owning_shard(self, session: Session, keys: Sequence[bytes], *, any_slot: bool = True) -> ShardHandle:
         """Validates `keys` and returns the one shard that owns them all. Raises CROSSSLOT and MOVED.
@@ -76,12 +76,12 @@ class SlotRouter:
         requires that.
         """
         check_keys(keys)
-        proposer = self.common_shard(session, keys, any_slot=any_slot)
-        if proposer is None:
+        handle = self.common_shard(session, keys, any_slot=any_slot)
+        if handle is None:
             raise errors.cross_slot()
         if session.cluster_view:
             self.check_owner(session, slot_of(keys[0]))
-        return proposer
+        return handle
 
     def keyless_targets(self, session: Session, spec: Spec) -> list[ShardHandle]:
         """Returns the shards that a command without keys, such as DBSIZE, applies to.
@@ -90,14 +90,14 @@ class SlotRouter:
         view. If it owns none, scripting commands still apply to all shards, because every node knows the scripts.
         """
         if not session.cluster_view:
-            return self.proposers
+            return self.handles
         shards = self.topology.shards_of(self.node)
-        owned = [self.proposers[shard.id] for shard in shards if self.owner(shard) == self.node]
-        return owned or (self.proposers if spec.group == "scripting" else [])
+        owned = [self.handles[shard.id] for shard in shards if self.owner(shard) == self.node]
+        return owned or (self.handles if spec.group == "scripting" else [])
 
-    def split(self, spread: FanOut, args: list[bytes], targets: Sequence[ShardHandle]) -> list[Part]:
+    def split(self, strategy: FanOut, args: list[bytes], targets: Sequence[ShardHandle]) -> list[Part]:
         """Splits a fan-out command into one part for each of the `targets` that it involves."""
-        return spread.split(args, slot_of, self.topology.slots, [proposer.shard for proposer in targets])
+        return strategy.split(args, slot_of, self.topology.slots, [handle.shard for handle in targets])
 
     # -- shards to nodes
 
@@ -107,7 +107,7 @@ class SlotRouter:
 
     def reachable_leader(self, shard: Shard) -> str | None:
         """Returns the shard's leader, or None if it is unknown or not reachable from this node."""
-        leader = self.proposers[shard.id].leader()
+        leader = self.handles[shard.id].leader()
         return leader[0] if leader is not None and self.is_reachable(leader[0]) else None
 
     def owner(self, shard: Shard) -> str:

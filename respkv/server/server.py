@@ -78,7 +78,7 @@ class Server:
         config: Live,
         topology: Topology,
         node: str,
-        proposers: Sequence[ShardHandle],
+        handles: Sequence[ShardHandle],
         replicas: Sequence[Replica],
         journal: Journal,
         peers: Peers,
@@ -88,7 +88,7 @@ class Server:
     ) -> None:
         self.config = config
         self.node = node
-        self.proposers = list(proposers)
+        self.handles = list(handles)
         self.replicas = list(replicas)
         self.journal = journal
         self.peers = peers
@@ -104,18 +104,18 @@ class Server:
         self.stats = Stats()
         self.timekeeper = Timekeeper(self.stats)
         self.endpoints = Endpoints(topology, node, self._broadcast)
-        self.router = SlotRouter(topology, node, self.proposers, peers.links, self.endpoints.moved)
-        self.acks = Acks(node, self.proposers, peers.send)
-        self.evictor = Evictor(node, self.proposers, self.replicas, self._broadcast, self.timekeeper.latency.note)
+        self.router = SlotRouter(topology, node, self.handles, peers.links, self.endpoints.moved)
+        self.acks = Acks(node, self.handles, peers.send)
+        self.evictor = Evictor(node, self.handles, self.replicas, self._broadcast, self.timekeeper.latency.note)
         self._build_clients(wake)
         self._build_events()
         self._build_dispatch(wake)
-        for proposer in self.proposers:
-            proposer.hooks.on_slow = self.timekeeper.applied_slowly
-            proposer.hooks.on_script_flush = partial(log_script_flush, proposer.shard)
-            proposer.hooks.backlog = NodeBacklog(peers)
+        for handle in self.handles:
+            handle.hooks.on_slow = self.timekeeper.applied_slowly
+            handle.hooks.on_script_flush = partial(log_script_flush, handle.shard)
+            handle.hooks.backlog = NodeBacklog(peers)
         for replica in self.replicas:
-            replica.machine.settings.surroundings = ScriptBridge(self, replica.proposer.shard)
+            replica.machine.settings.script_server = ScriptBridge(self, replica.handle.shard)
         config.watch(self._configure)
 
     def _build_clients(self, wake: Callable[[], None]) -> None:
@@ -130,15 +130,15 @@ class Server:
         self.clients.on_remove += [self.outbox.forget, self._release]
 
     def _build_events(self) -> None:
-        clients, proposers = self.clients, self.proposers
+        clients, handles = self.clients, self.handles
         self.channels = Channels(self.outbox.push)
         self.access.subscriptions_of = self.channels.subscriptions_of
         self.peer_messages = messages = PeerMessages(self.peers)
         self.messaging = Messaging(self.channels, messages)
-        self.tracking = Tracking(clients, self.outbox, self.router.shard_of_slot, len(proposers), self.run_id[:16])
-        self.feed = Feed(self.node, proposers, messages, self.tracking)
+        self.tracking = Tracking(clients, self.outbox, self.router.shard_of_slot, len(handles), self.run_id[:16])
+        self.feed = Feed(self.node, handles, messages, self.tracking)
         self.notifier = Notifier(
-            proposers, self.channels, messages, self.feed, partial(clients.set_slow_path, slow_path.MISS_EVENTS)
+            handles, self.channels, messages, self.feed, partial(clients.set_slow_path, slow_path.MISS_EVENTS)
         )
         self.monitors = Monitors(self.outbox, partial(clients.set_slow_path, slow_path.MONITORED))
         self.pause = Pause(messages, self._pause_changed)
@@ -151,7 +151,7 @@ class Server:
         if not config.enable_scripts:
             self.renamed |= without("scripting")
         self.clients.set_slow_path(slow_path.RENAMED, on=not self.renamed.keys().isdisjoint(PLAIN))
-        self.readiness = Readiness(config, self.router.topology.shards, self.proposers, self.peers.links, self.access)
+        self.readiness = Readiness(config, self.router.topology.shards, self.handles, self.peers.links, self.access)
         self.hooks = Hooks(self.pause, self.tracking, self.monitors, self.replicas)
         self.shares = TimeSlices(wake)
         general = GeneralRoute(
@@ -179,12 +179,12 @@ class Server:
         self.timekeeper.configure(config)
         encodings = Encodings(*map(self.config.number, LIMITS))
         for replica in self.replicas:
-            replica.proposer.state.set_encodings(encodings)
+            replica.handle.state.set_encodings(encodings)
             replica.machine.settings.slow_s = self.timekeeper.slow_s
             replica.machine.settings.busy_s = config.busy_reply_threshold_ms / 1000
             replica.engine.merge_dead_ratio = config.merge_dead_ratio
-        for proposer in self.proposers:
-            proposer.timeout_s = config.cluster_timeout_ms / 1000
+        for handle in self.handles:
+            handle.timeout_s = config.cluster_timeout_ms / 1000
         self.clients.set_slow_path(slow_path.TIMED, self.timekeeper.exact)
         self.evictor.configure(config)
         self.endpoints.configure(config)
@@ -212,8 +212,8 @@ class Server:
         self.traffic.reset()
         self.evictor.reset_stats()
         self.client_limits.evicted = 0
-        for proposer in self.proposers:
-            proposer.expired = proposer.expiry_limit_hits = 0
+        for handle in self.handles:
+            handle.expired = handle.expiry_limit_hits = 0
         for replica in self.replicas:
             replica.machine.lookups.hits = replica.machine.lookups.misses = 0
 
@@ -283,7 +283,7 @@ class Server:
         self.feed.tick()
         self.pause.tick()
         if not self.cron_paused:
-            self.evictor.look()
+            self.evictor.poll()
             self.tracking.evict()
             self.remove_expired()
 
@@ -291,8 +291,8 @@ class Server:
         """Proposes the removal of expired keys in the shards that this node leads, except during CLIENT PAUSE."""
         if not self.pause.active:
             began_at = time.perf_counter()
-            for proposer in self.proposers:
-                proposer.remove_expired()
+            for handle in self.handles:
+                handle.remove_expired()
             self.stats.expire_s += time.perf_counter() - began_at
 
     def _pause_changed(self, active: bool) -> None:
@@ -302,31 +302,31 @@ class Server:
 
     # -- one loop iteration
 
-    def begin_turn(self) -> None:
+    def begin_iteration(self) -> None:
         """Resumes the clients that have yielded, then executes the commands that have arrived."""
-        self.shares.begin_turn(self.fault)
+        self.shares.begin_iteration(self.fault)
         self.runner.run_arrived()
 
-    def send_posted(self) -> None:
+    def send_queued(self) -> None:
         """Writes the replies that are ready, without the pending push messages."""
-        self.writer.send_posted()
+        self.writer.send_queued()
 
     def send_answers(self) -> None:
         """Writes the pending push messages and the replies that are ready.
 
         The recipients of messages go first, so that cache invalidations are sent before the write is acknowledged.
         """
-        self.tracking.end_turn()
+        self.tracking.end_iteration()
         notified = self.outbox.move_to_connections()
         if notified:
             self.writer.prioritize(notified)
-        self.writer.send_posted()
+        self.writer.send_queued()
 
-    def end_turn(self) -> None:
+    def end_iteration(self) -> None:
         """Writes all replies that this loop iteration has completed."""
         self.writer.flush_scheduled()
         self.send_answers()
-        self.shares.end_turn()
+        self.shares.end_iteration()
 
 
 def drop_connection(connection: Connection, error: Exception) -> None:

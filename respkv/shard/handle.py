@@ -28,7 +28,7 @@ from typing import Any
 from respkv.cluster.topology import Shard
 from respkv.raft.group import Clock, Group
 from respkv.reply import RespError
-from respkv.shard.pipeline.admission import Refusal, Resource, strictest
+from respkv.shard.pipeline.admission import Resource, Restriction, strictest
 from respkv.shard.pipeline.applier import Applier
 from respkv.shard.pipeline.batcher import Batcher, Caller
 from respkv.shard.pipeline.blocked import BlockedClients
@@ -109,29 +109,29 @@ class ShardHandle:
         self.group = group
         self.wake = wake
         self.hooks = hooks = ServerHooks()
-        self.refusal: Refusal | None = None  # the strictest of `refusals`
-        # Like `refusal`, but without a busy script's refusal, because later scripts in its run may still write.
-        self.resource_refusal: Refusal | None = None
-        self.refusals: dict[Resource, Refusal | None] = {"disk": None, "memory": None, "shard": None}
+        self.restriction: Restriction | None = None  # the strictest of `restrictions`
+        # Like `restriction`, but without a busy script's refusal, because later scripts in its run may still write.
+        self.resource_restriction: Restriction | None = None
+        self.restrictions: dict[Resource, Restriction | None] = {"disk": None, "memory": None, "shard": None}
         self.command_counts = [0, 0]  # commands of this node's clients: standalone view, cluster view
 
         self.state = state = LocalState(machine)
         self.batcher = batcher = Batcher(now, self._on_first_write, owner=self)
         self.leadership = leadership = LeaderHint(shard, group)
-        self.outcomes = outcomes = InFlightBatches(shard, leadership, send=send, wake=wake)
+        self.inflight = inflight = InFlightBatches(shard, leadership, send=send, wake=wake)
         self.blocked = BlockedClients(shard.id, node, batcher, state, send=send)
-        self.applying = Applier(node, state, outcomes, self.blocked, wake=wake, offload=offload, fatal=fatal)
-        self.reads = reads = Reads(batcher, outcomes, leadership, state, hooks, send=send, wake=wake)
-        self.forwarding = ForwardClient(shard.id, batcher, outcomes, reads, leadership, send=send)
+        self.applier = Applier(node, state, inflight, self.blocked, wake=wake, offload=offload, fatal=fatal)
+        self.reads = reads = Reads(batcher, inflight, leadership, state, hooks, send=send, wake=wake)
+        self.forwarding = ForwardClient(shard.id, batcher, inflight, reads, leadership, send=send)
         self.requests = ForwardServer(
-            batcher, outcomes, reads, state, Responder(leadership, hooks, send), self.refusals
+            batcher, inflight, reads, state, Responder(leadership, hooks, send), self.restrictions
         )
-        self.leading: LeaderRole | None = None
+        self.leader_role: LeaderRole | None = None
         if group is not None:
-            self.leading = LeaderRole(
+            self.leader_role = LeaderRole(
                 group,
                 batcher,
-                outcomes,
+                inflight,
                 reads,
                 state,
                 hooks=hooks,
@@ -143,7 +143,7 @@ class ShardHandle:
 
         # Bound directly, to keep a call layer off the per-command path.
         self.write, self.write_all = batcher.write, batcher.write_all
-        self.read, self.read_long = reads.add, reads.add_long
+        self.read, self.read_large = reads.add, reads.add_large
         self.leader, self.lease = leadership.leader, leadership.lease
         self.use, self.observe, self.track_usage = state.use, state.observe, state.track_usage
         self.avoid_plain_reads = state.avoid_plain_reads
@@ -159,7 +159,7 @@ class ShardHandle:
         self.expires_actively = True
 
     def _bind_read_path(self) -> None:
-        self.machine, self.get_plain, self.at_hand = self.state.reader, self.state.get_plain, self.state.at_hand
+        self.machine, self.get_plain, self.get_cached = self.state.reader, self.state.get_plain, self.state.get_cached
 
     @property
     def timeout_s(self) -> float:
@@ -171,20 +171,22 @@ class ShardHandle:
         self.batcher.timeout_s = seconds
 
     @property
-    def gathered(self) -> int:
+    def batched(self) -> int:
         """The approximate number of writes in the open batch."""
-        return self.batcher.gathered
+        return self.batcher.batched
 
     @property
     def pending_bytes(self) -> int:
         """The size of all writes that have no outcome yet, for back-pressure."""
-        return self.batcher.size + self.outcomes.pending_bytes
+        return self.batcher.size + self.inflight.pending_bytes
 
-    def refuse(self, resource: Resource, refusal: Refusal | None) -> None:
+    def refuse(self, resource: Resource, restriction: Restriction | None) -> None:
         """Sets the refusal caused by `resource`, or lifts it with None. The strictest of all refusals applies."""
-        self.refusals[resource] = refusal
-        self.refusal = strictest(self.refusals.values())
-        self.resource_refusal = strictest((self.refusals["disk"], self.refusals.get("files"), self.refusals["memory"]))
+        self.restrictions[resource] = restriction
+        self.restriction = strictest(self.restrictions.values())
+        self.resource_restriction = strictest(
+            (self.restrictions["disk"], self.restrictions.get("files"), self.restrictions["memory"])
+        )
 
     @property
     def leads(self) -> bool:
@@ -196,29 +198,29 @@ class ShardHandle:
         return self.lease.lease_until > Clock.now() and not self.reads
 
     def _on_first_write(self) -> None:
-        if len(self.outcomes.proposals) < IN_FLIGHT_MAX:  # otherwise `wake` is called when an entry completes
+        if len(self.inflight.proposals) < IN_FLIGHT_MAX:  # otherwise `wake` is called when an entry completes
             self.wake()
 
     def pump(self) -> None:
         """Proposes or forwards the open batch and serves pending reads. Call it once per loop iteration."""
-        leads = self.leading is not None and self.leading.pump()
-        if not leads and (self.batcher.callers or self.outcomes.queue or self.reads):
+        leads = self.leader_role is not None and self.leader_role.pump()
+        if not leads and (self.batcher.callers or self.inflight.queue or self.reads):
             self.forwarding.forward_all(self._node)
-        self.reads.advance_long()
+        self.reads.advance_large()
 
     def tick(self) -> None:
         """Fails overdue batches and reads, and triggers retries. Call it a few times per second."""
         now = self.batcher.now()
-        if self.leading is not None:
-            self.leading.tick()
+        if self.leader_role is not None:
+            self.leader_role.tick()
         if self.batcher.is_overdue(now):
-            self.outcomes.close(self.batcher)
-        self.outcomes.fail_overdue(now)
+            self.inflight.close(self.batcher)
+        self.inflight.fail_overdue(now)
         self.reads.tick(now)
         self.blocked.retry_restores()
         if self.group is None:
             self.blocked.tick(now)
-        if self.outcomes.queue or self.batcher.callers or self.reads:
+        if self.inflight.queue or self.batcher.callers or self.reads:
             self.wake()
 
     def remove_expired(self) -> None:
@@ -273,7 +275,7 @@ class ShardHandle:
 
     def installed(self) -> None:
         """Resolves in-flight batches and requeues blocked clients after a snapshot has replaced the state."""
-        self.outcomes.installed()
+        self.inflight.installed()
         self.blocked.register_again()
 
     def take_command_counts(self) -> Counter[str]:

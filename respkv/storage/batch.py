@@ -5,7 +5,7 @@ The batch holds one *state* per changed key:
 - `bytes` for a string without expiry;
 - a `Record` for any other value, `GONE` or `EXPIRED` for a deletion, or a delta `Record` that changes only the expiry;
 - a `Patch` for a partial update of a large string;
-- a `LongRecord` for a large string that is written in chunks.
+- a `LargeRecord` for a large string that is written in chunks.
 
 The states are encoded as records, column by column, when the batch is complete.
 """
@@ -27,7 +27,7 @@ from respkv.storage.record import (
     TRAILER_BYTES,
     VALUE_BYTES_MAX,
     Columns,
-    LongRecord,
+    LargeRecord,
     Record,
     encode_puts,
 )
@@ -74,7 +74,7 @@ class Patch:
             delta.write_into(self.value, self.length, self.pieces[-1:])
 
 
-Written = bytes | Record | LongRecord
+Written = bytes | Record | LargeRecord
 State = Written | Patch
 
 
@@ -145,7 +145,7 @@ class Batch:
 
         `commit_in_slices` writes it without joining the parts.
         """
-        self.changes[key] = LongRecord(key, value)
+        self.changes[key] = LargeRecord(key, value)
 
     def delete(self, key: bytes, bucket: int | None = None, *, expired: bool = False) -> bool:
         """Removes `key` and returns whether it existed. `expired` says that it had already expired."""
@@ -202,7 +202,7 @@ class Batch:
             return self._engine.get(key, bucket) if self._reads_through(key) else None
         if isinstance(state, Patch):
             return Record(record.STRING, state.expire_ms, bytes(self.whole(key, state)))
-        if isinstance(state, LongRecord):
+        if isinstance(state, LargeRecord):
             return Record(record.STRING, 0, state.value)
         if isinstance(state, Record):
             if state.expire_ms < 0:
@@ -212,10 +212,10 @@ class Batch:
         return Record(record.STRING, 0, state)
 
     def fingerprint(self, key: bytes) -> bytes:
-        """Returns the key's `Bitcask.fingerprint` as of this batch, or a fixed marker for a pending `LongRecord`."""
+        """Returns the key's `Bitcask.fingerprint` as of this batch, or a fixed marker for a pending `LargeRecord`."""
         if key not in self.changes:
             return self._engine.fingerprint(key) if self._reads_through(key) else b""
-        if isinstance(self.changes[key], LongRecord):
+        if isinstance(self.changes[key], LargeRecord):
             return b"long"
         return record.fingerprint_of(key, self.get(key))
 
@@ -297,13 +297,13 @@ class Batch:
         types, expiries, values = zip(*rows, strict=True)
         return Columns(buckets, keys, *record.encode_all(keys, types, expiries, values), _fields(types, expiries))
 
-    def in_parts(self) -> tuple[Columns, list[bytes | LongRecord]]:
+    def in_parts(self) -> tuple[Columns, list[bytes | LargeRecord]]:
         """Encodes the batch like `columns`, but returns the records as a separate list, with large ones not joined."""
         keys, states = self._resolved_states()
         buckets = list(map(self._engine.bucket_of, keys))
         heads = [state[:2] if isinstance(state, Record) else (record.STRING, 0) for state in states]
         parts = [
-            state if isinstance(state, LongRecord) else record.encode(*head, key, _value(state))
+            state if isinstance(state, LargeRecord) else record.encode(*head, key, _value(state))
             for key, head, state in zip(keys, heads, states, strict=True)
         ]
         return Columns(buckets, keys, list(map(len, parts)), b"", _fields(*zip(*heads, strict=True))), parts
@@ -313,7 +313,7 @@ class Batch:
         parts, rows = self.encode_parts()
         return b"".join(map(bytes, parts)), rows
 
-    def encode_parts(self) -> tuple[list[bytes | LongRecord], list[tuple[bytes, int, int, int]]]:
+    def encode_parts(self) -> tuple[list[bytes | LargeRecord], list[tuple[bytes, int, int, int]]]:
         """Like `encode`, but returns the body as a list of records."""
         (buckets, keys, sizes, _, fields), parts = self.in_parts()
         rows = [

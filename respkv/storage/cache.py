@@ -18,14 +18,14 @@ class ReadCache:
     """A cache that is emptied whenever it reaches `limit_bytes`, which it may exceed by one entry. 0 disables it.
 
     Attributes:
-        at_hand: returns the cached value of a key, or None.
+        get_cached: returns the cached value of a key, or None.
     """
 
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
         self._values: dict[bytes, Held] = {}
         self._free_bytes = limit_bytes
-        self.at_hand: Callable[[bytes], Held | None] = self._values.get
+        self.get_cached: Callable[[bytes], Held | None] = self._values.get
 
     def __len__(self) -> int:
         return len(self._values)

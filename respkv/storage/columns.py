@@ -54,8 +54,8 @@ class Records(NamedTuple):
         """Whether this is a single large record, which `read_records` has not verified."""
         return len(self.keys) == 1 and self.size >= LARGE_BYTES
 
-    def places(self) -> list[int]:
-        """Returns the *place* of each record: `offset << 12 | size`, a keydir location without the file number."""
+    def extents(self) -> list[int]:
+        """Returns the *extent* of each record: `offset << 12 | size`, a keydir location without the file number."""
         sizes = list(map(sub, self.starts[1:], self.starts))
         if sizes and max(sizes) > SIZE_MASK:
             sizes = [min(size, SIZE_MASK) for size in sizes]

@@ -32,9 +32,9 @@ from typing import Final, Literal, NamedTuple, Protocol, Self
 
 from respkv.storage.cache import ReadCache
 from respkv.storage.errors import Damaged
-from respkv.storage.record import Columns, LongRecord, Record
+from respkv.storage.record import Columns, LargeRecord, Record
 
-LONG_BYTES: Final = 1024
+LARGE_BYTES: Final = 1024
 """A string of at least this length is large: a partial update is written as a delta, not as a new base."""
 
 
@@ -75,7 +75,7 @@ class Snapshot:
         self.close()
 
 
-class LongRead(Protocol):
+class LargeValueReader(Protocol):
     """A streaming read of one large value. Later writes and merges do not affect it.
 
     It holds a file open: iterate over it once, to the end, or `close` it.
@@ -174,12 +174,12 @@ class Engine(Protocol):
         may be returned as `bytes`."""
 
     def measure(self, key: bytes, bucket: int) -> Measure | None:
-        """The metadata of `key` if its value has at least `LONG_BYTES`, otherwise None."""
+        """The metadata of `key` if its value has at least `LARGE_BYTES`, otherwise None."""
 
     def is_short(self, key: bytes) -> bool:
         """Whether `key` is stored as a single record of less than 4 KiB."""
 
-    def read_long(self, key: bytes, bucket: int, value_bytes_min: int) -> LongRead | None:
+    def read_long(self, key: bytes, bucket: int, value_bytes_min: int) -> LargeValueReader | None:
         """Starts a streaming read. Returns None if the value is smaller than `value_bytes_min` or than 4 KiB and has no
         deltas, or if it has deltas and is not a string."""
 
@@ -276,7 +276,7 @@ class Engine(Protocol):
         """
 
     def append_in_slices(
-        self, index: int, term: int, clock_ms: int, columns: Columns, body: Iterable[bytes | memoryview | LongRecord]
+        self, index: int, term: int, clock_ms: int, columns: Columns, body: Iterable[bytes | memoryview | LargeRecord]
     ) -> Iterator[Callable[[], None]]:
         """Like `append`, for a large entry whose records are the concatenation of `body`.
 

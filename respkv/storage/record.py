@@ -131,7 +131,7 @@ def _join(heads: Iterable[bytes], keys: Sequence[bytes], values: Sequence[bytes]
     return b"".join(parts)
 
 
-class LongRecord:
+class LargeRecord:
     """The record of a large string without expiry, whose value is kept and written in chunks to avoid copying it."""
 
     __slots__ = ("_head", "_value", "_value_bytes")
@@ -166,12 +166,12 @@ class LongRecord:
         return b"".join(self._value)
 
 
-def pieces_of(parts: Iterable[bytes | memoryview | LongRecord]) -> Iterator[list[bytes | memoryview]]:
+def pieces_of(parts: Iterable[bytes | memoryview | LargeRecord]) -> Iterator[list[bytes | memoryview]]:
     """Yields the bytes of `parts` in order, grouped into lists of about `SLICE_BYTES`."""
     pieces: list[bytes | memoryview] = []
     size = 0
     for part in parts:
-        for piece in part if isinstance(part, LongRecord) else (part,):
+        for piece in part if isinstance(part, LargeRecord) else (part,):
             pieces.append(piece)
             size += len(piece)
             if size >= SLICE_BYTES:

@@ -162,7 +162,7 @@ class Syncer:
         self._requests.put((descriptors, sequence))
 
     def request_at_once(self, descriptors: tuple[int, ...], sequence: int) -> None:
-        """Requests a sync at the next `end_turn` if the disk is fast and the thread is idle,
+        """Requests a sync at the next `end_iteration` if the disk is fast and the thread is idle,
         otherwise in the thread.
         """
         if self._is_fast and self._completed == self._requested:
@@ -170,7 +170,7 @@ class Syncer:
         else:
             self.request(descriptors, sequence)
 
-    def end_turn(self) -> None:
+    def end_iteration(self) -> None:
         if self._due is not None:
             (descriptors, sequence), self._due = self._due, None
             self._finish(sequence, *self._sync_all(descriptors))

@@ -19,7 +19,7 @@ from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory
 from rich.console import Console
 from rich.table import Table
 
-from tests.bench import collections, machine, upkeep
+from tests.bench import collections, machine, maintenance
 from tests.bench import large as large_values
 from tests.bench.collections import KINDS
 from tests.bench.driver import DriverError, Load, find_driver
@@ -131,7 +131,7 @@ def latency(*, gib: float = 1.0) -> int:
         Size of the data before merging; 60 % of it are dead.
     """
     with _scratch() as directory:
-        quiet, busy, seconds = upkeep.merge_latency(directory, gib)
+        quiet, busy, seconds = maintenance.merge_latency(directory, gib)
     for name, figures in (("idle", quiet), (f"merging {gib:g} GiB ({seconds:.0f} s)", busy)):
         print(
             f"PING {name}: p50 {figures.p50_ms:.2f} ms, p99 {figures.p99_ms:.2f} ms, "
@@ -177,7 +177,7 @@ def memory(*, keys: int = 1_000_000) -> int:
         Number of keys, of 20 bytes each.
     """
     with _scratch() as directory:
-        figures = upkeep.memory_and_restart(directory, keys)
+        figures = maintenance.memory_and_restart(directory, keys)
     print(
         f"{keys} keys of 20 bytes: {figures.bytes_per_key:.0f} bytes of process memory a key, "
         f"serving {figures.restart_seconds:.1f} s after the start"

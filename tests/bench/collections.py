@@ -14,9 +14,9 @@ from pathlib import Path
 from threading import Thread
 from typing import NamedTuple
 
+from tests.bench.maintenance import Latency, ping, private_bytes
 from tests.bench.peers import Target, start_redis, start_respkv_single
 from tests.bench.processes import cpu_seconds
-from tests.bench.upkeep import Latency, ping, private_bytes
 from tests.bench.wire import ask, ask_info, pipeline
 
 SMALL = 10_000

@@ -143,7 +143,7 @@ class Step:
 def measure(directory: Path, size: int, report: Callable[[Step], None]) -> None:
     """Writes a value of `size` bytes through each node in turn, and reads it through every node; reports each step."""
     with running_cluster(directory, JOURNAL_SEGMENT_BYTES="64mb", SEGMENT_BYTES="128mb") as cluster:
-        cluster.wait_home()
+        cluster.wait_preferred_leaders()
         for number, node in enumerate(cluster.nodes):
             shard = number if number != 1 else 2  # through its leader, a follower, its leader
             key = cluster.keys_of_shard(shard, 1, f"large-{node.name}-")[0]

@@ -13,7 +13,7 @@ from tests.support.cluster import NodeProcess, TestCluster, running_cluster, run
 @pytest.fixture(scope="session")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     with running_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        cluster.wait_home()
+        cluster.wait_preferred_leaders()
         yield cluster
         assert all(node.running for node in cluster.nodes), "a node exited during the tests"
         for node in cluster.nodes:
@@ -25,7 +25,7 @@ def cluster(shared_cluster: TestCluster) -> TestCluster:
     """Three empty nodes with three shards, each led by a different node."""
     with shared_cluster.nodes[0].client() as client:
         client.flushall()
-    shared_cluster.wait_home()  # leaders may have followed the clients of the previous test
+    shared_cluster.wait_preferred_leaders()  # leaders may have followed the clients of the previous test
     return shared_cluster
 
 

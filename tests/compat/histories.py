@@ -219,7 +219,7 @@ class ReplicasTarget:
         asked = [args for args in asked if leader.can_read(args) and args[0] != b"PTTL"]
         before = [self._seen(args) for args in asked]
         while True:
-            result = leader.run(leader.stamp_ms(), [Ops(ops)])
+            result = leader.run(leader.next_timestamp_ms(), [Ops(ops)])
             for args, seen in zip(asked, before, strict=True):
                 now_seen = self._seen(args)
                 assert now_seen is None or seen is None or now_seen == seen, (args, commands)
@@ -259,9 +259,9 @@ class ReplicasTarget:
                 self.machines[which].engine.close()
                 self.machines[which] = self._open(self.paths[which])
             case 5 | 6:
-                self._apply(leader.run(leader.stamp_ms(), [Ops([[b"\0expire", *leader.due(100)]])]))
+                self._apply(leader.run(leader.next_timestamp_ms(), [Ops([[b"\0expire", *leader.due(100)]])]))
             case 7 | 8 if orphans := next(filter(None, leader.orphans.find()), None):
-                self._apply(leader.run(leader.stamp_ms(), [Ops([[b"\0sweep", *orphans]])]))
+                self._apply(leader.run(leader.next_timestamp_ms(), [Ops([[b"\0sweep", *orphans]])]))
 
     def check(self) -> None:
         """Asserts that both replicas hold the same data."""

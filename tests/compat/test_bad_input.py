@@ -484,7 +484,7 @@ def test_a_peer_that_sends_garbage_is_disconnected_and_stops_no_node(cluster: Te
         assert node.running
     wait_until(lambda: all(other.info()["peers_connected"] == "2" for other in cluster.nodes), "the real n1 is back")
     cluster.wait_ready()
-    cluster.wait_home()
+    cluster.wait_preferred_leaders()
 
 
 def frame(payload: bytes) -> bytes:
@@ -553,7 +553,7 @@ def test_a_flood_of_half_open_handshakes_does_not_keep_a_peer_from_connecting(cl
         wait_until(lambda: victim.info()["peers_connected"] == "2", "the node has its peers")
         assert all(node.answers() for node in others)
     cluster.wait_ready()
-    cluster.wait_home()
+    cluster.wait_preferred_leaders()
 
 
 def test_half_open_handshakes_use_bounded_memory_and_cause_no_election(cluster: TestCluster) -> None:

@@ -78,7 +78,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, authority: Path) -> Iterat
         for node in cluster.nodes:
             node.options["TLS_CLUSTER_PORT"] = str(node.cluster_port + 500)
         cluster.start()
-        cluster.wait_home()
+        cluster.wait_preferred_leaders()
         yield cluster
 
 

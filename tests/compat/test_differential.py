@@ -25,7 +25,8 @@ from hypothesis import strategies as st
 from respkv.commands.core.describe import info
 from respkv.commands.core.table import COMMANDS
 from respkv.keyspace.collections.memory import Pages
-from tests.compat.asked import (
+from tests.compat.histories import History, ReplicasTarget, small_pages
+from tests.compat.strategies import (
     call,
     commands,
     compressible,
@@ -37,7 +38,6 @@ from tests.compat.asked import (
     values,
     words,
 )
-from tests.compat.histories import History, ReplicasTarget, small_pages
 from tests.compat.targets import (
     Command,
     LocalTarget,

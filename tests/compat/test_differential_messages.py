@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
 import respkv.server.commands  # noqa: F401  (fills the table)
-from tests.compat.asked import commands, is_atomic_over_shards, key_commands, string_commands, words
+from tests.compat.strategies import commands, is_atomic_over_shards, key_commands, string_commands, words
 from tests.compat.targets import Command, SocketTarget, comparable
 from tests.support.cluster import NodeProcess
 

@@ -19,7 +19,7 @@ import respkv.server.commands  # noqa: F401  (fills the table)
 from respkv.cluster.slots import slot_of
 from respkv.commands.core.table import resolve, spec_keys
 from respkv.reply import RespError
-from tests.compat.asked import commands, in_one_slot, key_commands, string_commands, values
+from tests.compat.strategies import commands, in_one_slot, key_commands, string_commands, values
 from tests.compat.targets import Command, SocketTarget, comparable
 from tests.support.cluster import NodeProcess, TestCluster
 

@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from respkv.commands.core.table import COMMANDS
-from tests.compat.asked import call, spliced, values, words
+from tests.compat.strategies import call, spliced, values, words
 from tests.compat.targets import LIST_KEY, Command, StringsTarget, Target, assert_same
 from tests.support.cluster import NodeProcess
 

@@ -28,7 +28,7 @@ BLOCKING = {
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     options = {"LOG_FORMAT": "json", "RENAME_COMMAND": "FLUSHDB WIPE"}
     with running_cluster(tmp_path_factory.mktemp("guards"), nodes=3, shards=1, **options) as cluster:
-        cluster.wait_home()
+        cluster.wait_preferred_leaders()
         yield cluster
 
 

@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from respkv.commands.core.table import COMMANDS
-from tests.compat.asked import call, floats, integers, is_atomic_over_shards, odd_numbers, spliced, values, words
+from tests.compat.strategies import call, floats, integers, is_atomic_over_shards, odd_numbers, spliced, values, words
 from tests.compat.targets import LIST_KEY, Command, SocketTarget, StringsTarget, Target, assert_same
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.compat.asked import call, values, words
+from tests.compat.strategies import call, values, words
 from tests.compat.targets import LIST_KEY, Command, StringsTarget, Target, assert_same
 from tests.support.cluster import NodeProcess
 

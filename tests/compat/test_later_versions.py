@@ -15,7 +15,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.compat.asked import call, odd_numbers, spliced, words
+from tests.compat.strategies import call, odd_numbers, spliced, words
 from tests.compat.targets import LIST_KEY, Command, Target, assert_same
 
 

@@ -438,15 +438,15 @@ def test_channels_and_messages_are_binary_safe(port: int, wire: Wire) -> None:
 
 
 def test_subscribers_on_any_node_receive_from_publishers_on_any_node(nodes: list[int]) -> None:
-    doors = nodes + [port + 1000 for port in nodes]
-    subscribers = [Wire(door) for door in doors]
+    listeners = nodes + [port + 1000 for port in nodes]
+    subscribers = [Wire(listener) for listener in listeners]
     for number, wire in enumerate(subscribers):
         wire("SUBSCRIBE a" if number % 2 else "PSUBSCRIBE a*")
-    for number, door in enumerate(doors):
-        with Wire(door) as publisher:
-            assert publisher(f"PUBLISH a {number}") == len(doors)
+    for number, listener in enumerate(listeners):
+        with Wire(listener) as publisher:
+            assert publisher(f"PUBLISH a {number}") == len(listeners)
     for wire in subscribers:
-        assert [message[-1] for message in messages(wire, len(doors))] == [b"%d" % n for n in range(len(doors))]
+        assert [message[-1] for message in messages(wire, len(listeners))] == [b"%d" % n for n in range(len(listeners))]
     with Wire(nodes[2]) as wire:
         assert wire("PUBSUB CHANNELS") == [b"a"]
         assert wire("PUBSUB NUMSUB a b") == [b"a", 3, b"b", 0]

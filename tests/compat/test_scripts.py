@@ -10,12 +10,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.compat.asked_scripts import ASKED
+from tests.compat.script_cases import SCRIPT_CASES
 from tests.support.running import Wire, redis, respkv
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 
-GROUPS = {title: lines.splitlines() for title, _, lines in (part.partition("\n") for part in ASKED.split("\n# ")[1:])}
+GROUPS = {
+    title: lines.splitlines() for title, _, lines in (part.partition("\n") for part in SCRIPT_CASES.split("\n# ")[1:])
+}
 OWN = frozenset(("$ SCRIPT | HELP", "$ FUNCTION | HELP", "$ FUNCTION | DUMP"))
 """What is answered in other words, and what is in no order in Redis."""
 

@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from respkv.commands.core.table import COMMANDS
-from tests.compat.asked import PARTICULAR, call, floats, is_atomic_over_shards, spliced, values, words
+from tests.compat.strategies import PARTICULAR, call, floats, is_atomic_over_shards, spliced, values, words
 from tests.compat.targets import LIST_KEY, Command, StringsTarget, Target, assert_same
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from tests.compat.asked import call, odd_numbers, spliced, words
+from tests.compat.strategies import call, odd_numbers, spliced, words
 from tests.compat.targets import LIST_KEY, Command, StringsTarget, Target, assert_same
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")

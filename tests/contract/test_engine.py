@@ -17,7 +17,7 @@ import pytest
 from respkv.fileio.disk import Disk
 from respkv.storage.batch import Batch
 from respkv.storage.delta import flagged
-from respkv.storage.engine import LONG_BYTES, Engine, Measure
+from respkv.storage.engine import LARGE_BYTES, Engine, Measure
 from respkv.storage.errors import Damaged, Failed, Locked
 from respkv.storage.opening import install_snapshot, open_engine
 from respkv.storage.record import STRING, Record
@@ -150,17 +150,17 @@ def test_each_kind_of_value_is_read_back(engine: Engine) -> None:
 def test_the_cache_never_returns_an_old_value(engine: Engine) -> None:
     for value in (b"one", b"two"):
         put(engine, b"0key", value=value)
-        assert engine.cache.at_hand(b"0key") in (None, value)
+        assert engine.cache.get_cached(b"0key") in (None, value)
         assert engine.find(b"0key") == value
     with entry(engine) as batch:
         batch.clear(b"0")
-    assert engine.cache.at_hand(b"0key") is None
+    assert engine.cache.get_cached(b"0key") is None
 
 
 def test_a_streaming_read_is_isolated_from_later_writes(engine: Engine) -> None:
     put(engine, b"0key", value=LARGE)
     assert engine.read_long(b"0key", 0, len(LARGE) + 1) is None
-    stream = engine.read_long(b"0key", 0, LONG_BYTES)
+    stream = engine.read_long(b"0key", 0, LARGE_BYTES)
     assert stream is not None
     for _ in range(20):
         put(engine, b"0key", value=LARGE[::-1])

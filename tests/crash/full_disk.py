@@ -95,7 +95,7 @@ def check_reads(cluster: TestCluster, count: int) -> None:
             assert client.get(f"k{count}") is None, "a write that was rejected as not applied is present"
 
 
-def has_room(node: NodeProcess) -> bool:
+def has_capacity(node: NodeProcess) -> bool:
     return node.info()["writes_refused"] == "0"
 
 
@@ -130,7 +130,7 @@ def clients_make_room(cluster: TestCluster, disks: list[Disk]) -> None:
         keys = [f"k{number}" for number in range(1, count, 2)]
         assert client.delete(*keys[::2]) == len(keys[::2])
     for node in cluster.nodes:
-        wait_until(lambda node=node: has_room(node), "the space of deleted data is reclaimed")
+        wait_until(lambda node=node: has_capacity(node), "the space of deleted data is reclaimed")
         assert writes_again(node)
     with cluster.nodes[2].client() as client:
         assert client.mget(keys[1::2]) == [VALUE] * len(keys[1::2])
@@ -153,7 +153,9 @@ def a_large_collection_makes_room(cluster: TestCluster) -> None:
         assert other.hget("large", f"field:{count - 1}") == VALUE[:1000]
         assert other.delete("large") == 1
     for node in cluster.nodes:
-        wait_until(lambda node=node: has_room(node) and writes_again(node), "the space of deleted data is reclaimed")
+        wait_until(
+            lambda node=node: has_capacity(node) and writes_again(node), "the space of deleted data is reclaimed"
+        )
     cluster.assert_replicas_equal()
     print(f"clients: made room by deleting a hash of {count} fields")
 
@@ -224,8 +226,8 @@ def a_client_at_full_speed(directory: Path) -> None:
             assert node.call("DBSIZE") == count
             assert node.call("GET", f"k{count - 1}") == 4 * VALUE
         disk.empty()
-        wait_until(lambda: not has_room(node) and node.call("FLUSHALL") == b"OK", "FLUSHALL is accepted")
-        wait_until(lambda: has_room(node) and writes_again(node), "the space is reclaimed")
+        wait_until(lambda: not has_capacity(node) and node.call("FLUSHALL") == b"OK", "FLUSHALL is accepted")
+        wait_until(lambda: has_capacity(node) and writes_again(node), "the space is reclaimed")
     finally:
         for node in cluster.running:
             node.kill()
@@ -244,7 +246,7 @@ def a_headroom_smaller_than_a_journal_segment(directory: Path) -> None:
         node.start()
         cluster.wait_ready()
         assert node.call("DEL", *(f"k{number}" for number in range(count))) == count
-        wait_until(lambda: has_room(node) and writes_again(node), "the space of the deleted keys is reclaimed")
+        wait_until(lambda: has_capacity(node) and writes_again(node), "the space of the deleted keys is reclaimed")
     finally:
         for node in cluster.running:
             node.kill()

@@ -119,7 +119,7 @@ def rolling(directory: Path, rounds: int) -> tuple[list[float], list[str], int]:
     """
     pauses: list[float] = []
     with running_cluster(directory, **DEFAULTS, CLUSTER_FOLLOW_CLIENTS="no") as cluster:
-        cluster.wait_home()
+        cluster.wait_preferred_leaders()
         keys = [cluster.keys_of_shard(shard, 1, "probe")[0] for shard in range(cluster.shard_count)]
         probes = [
             Probe(node, f"{node.name}.{shard}", keys[shard], [other for other in cluster.nodes if other is not node])
@@ -133,7 +133,7 @@ def rolling(directory: Path, rounds: int) -> tuple[list[float], list[str], int]:
                 assert node.stop() == 0, node.log()[-2000:]
                 node.start()
                 cluster.wait_ready()
-                cluster.wait_home()
+                cluster.wait_preferred_leaders()
                 time.sleep(0.5)
                 pauses += [probe.longest_gap_ms(since, time.monotonic()) for probe in probes]
         errors = [text for probe in probes for _, text in probe.errors]
@@ -146,7 +146,7 @@ def catch_up(directory: Path, gib: float) -> Iterator[str]:
     Compare `during` with `healthy`, which has as many nodes on the machine. `before` has one fewer and is faster.
     """
     with running_cluster(directory, **DEFAULTS) as cluster:
-        cluster.wait_home()
+        cluster.wait_preferred_leaders()
         missing, others = cluster.nodes[2], cluster.nodes[:2]
         keys = [cluster.keys_of_shard(shard, 1, "probe")[0] for shard in range(cluster.shard_count)]
 

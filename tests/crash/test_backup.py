@@ -35,7 +35,7 @@ def move_money(port: int, is_over: threading.Event, seed: int) -> None:
 def test_a_backup_under_load_is_a_point_in_time_snapshot(tmp_path: Path, asks_leader: bool) -> None:
     is_over = threading.Event()
     with running_cluster(tmp_path / "cluster", nodes=3, shards=1) as cluster:
-        cluster.wait_home()
+        cluster.wait_preferred_leaders()
         leader = cluster.leader(0)
         others = [node for node in cluster.nodes if node is not leader]
         asked = leader if asks_leader else others[0]

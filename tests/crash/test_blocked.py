@@ -102,7 +102,7 @@ class Traffic:
 def test_each_element_is_delivered_once_while_leaders_are_killed(cluster: TestCluster) -> None:
     moved: list[bytes] = []
     for label in ("first", "second"):
-        cluster.wait_home()
+        cluster.wait_preferred_leaders()
         leader, *followers = cluster.nodes
         traffic = Traffic(followers, label)
         traffic.wait_for_pushes(200)
@@ -122,7 +122,7 @@ def test_each_element_is_delivered_once_while_leaders_are_killed(cluster: TestCl
 
 
 def test_the_next_leader_serves_blocked_clients_in_arrival_order(cluster: TestCluster) -> None:
-    cluster.wait_home()
+    cluster.wait_preferred_leaders()
     leader, first, second = cluster.nodes
     served: list[tuple[int, bytes]] = []
 

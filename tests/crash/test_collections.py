@@ -175,7 +175,7 @@ def test_large_collections_survive_crashes_lag_and_corruption(cluster: TestClust
         cluster.leader(0).kill()
         go_on(windows)
         cluster.start()
-        cluster.wait_home()
+        cluster.wait_preferred_leaders()
         victim = cluster.followers(0)[0]
         victim.kill()
         with cluster.leader(0).client() as client:

@@ -15,7 +15,7 @@ from tests.support.cluster import STOP_S, NodeProcess, TestCluster, running_clus
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     with running_cluster(tmp_path_factory.mktemp("failover"), CLUSTER_TIMEOUT_MS=FAILOVER_TIMEOUT_MS) as cluster:
-        cluster.wait_home()
+        cluster.wait_preferred_leaders()
         yield cluster
 
 
@@ -45,7 +45,7 @@ def test_killing_a_leader_loses_nothing_and_clients_of_other_nodes_only_wait(clu
         leader.start()
         cluster.wait_ready()
         go_on(writers)
-        cluster.wait_home()  # leadership is transferred back under load
+        cluster.wait_preferred_leaders()  # leadership is transferred back under load
         go_on(writers)
     assert_only_waited(elsewhere(writers, leader))
     check(cluster, writers)
@@ -87,7 +87,7 @@ def test_a_rolling_restart_under_load_causes_no_client_error(cluster: TestCluste
             node.start()
             cluster.wait_ready()
             go_on(writers)
-            cluster.wait_home()
+            cluster.wait_preferred_leaders()
     for writer in writers:
         assert writer.errors == [], writer.name
         assert writer.reconnects == 1, writer.name
@@ -141,7 +141,7 @@ def test_writes_to_a_frozen_and_deposed_leader_are_applied_at_most_once(cluster:
 
 def test_killing_a_follower_does_not_affect_clients_of_other_nodes(tmp_path_factory: pytest.TempPathFactory) -> None:
     with running_cluster(tmp_path_factory.mktemp("follower"), shards=1, ELECTION_TIMEOUT_MS="2000") as cluster:
-        cluster.wait_home()
+        cluster.wait_preferred_leaders()
         leader, (follower, other) = cluster.leader(0), cluster.followers(0)
         with writing([leader, other]) as writers:
             term = leader.shards()[0]["term"]

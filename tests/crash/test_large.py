@@ -23,7 +23,7 @@ TIMEOUT_S = 60.0
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     with running_cluster(tmp_path_factory.mktemp("large"), CLUSTER_TIMEOUT_MS=FAILOVER_TIMEOUT_MS) as cluster:
-        cluster.wait_home()
+        cluster.wait_preferred_leaders()
         yield cluster
 
 
@@ -80,4 +80,4 @@ def test_a_large_write_is_atomic_when_the_leader_is_killed(cluster: TestCluster)
                 digest = hashlib.sha256(b"".join(content.blocks())).digest()
                 assert value is None or hashlib.sha256(value).digest() == digest, outcome
         cluster.assert_replicas_equal()
-        cluster.wait_home()
+        cluster.wait_preferred_leaders()

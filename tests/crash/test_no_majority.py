@@ -28,7 +28,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
 def cluster(shared: TestCluster) -> Iterator[TestCluster]:
     """Ensures that all nodes are running and not frozen, before and after the test."""
     shared.start()
-    shared.wait_home()
+    shared.wait_preferred_leaders()
     yield shared
     for node in shared.running:
         node.thaw()

@@ -63,7 +63,7 @@ def cut(shared: Cut) -> Cut:
 
 def test_a_cut_is_one_way_and_delivers_buffered_data_after_healing(cut: Cut) -> None:
     """The other tests rely on this: a follower whose messages are blocked still hears its leader, and vice versa."""
-    cut.cluster.wait_home()
+    cut.cluster.wait_preferred_leaders()
     leader = cut.cluster.leader(0)
     follower = cut.cluster.followers(0)[0]
     keys = cut.cluster.keys_of_shard(0, 20, "one-way")
@@ -165,7 +165,7 @@ def test_a_write_to_a_partitioned_leader_is_never_acknowledged_and_replicas_conv
 
 def test_a_node_that_returns_from_a_partition_does_not_depose_the_leaders(cut: Cut) -> None:
     """The node campaigned throughout the partition. Without PreVote its term would be far ahead."""
-    cut.cluster.wait_home()  # a transfer to the preferred leader would also start a new term
+    cut.cluster.wait_preferred_leaders()  # a transfer to the preferred leader would also start a new term
     leaders = cut.cluster.leaders()
     victim = cut.cluster[leaders[0]]
     others = cut.isolate(victim)

@@ -93,18 +93,18 @@ def is_repaired(node: NodeProcess) -> bool:
 
 
 @pytest.mark.parametrize(
-    "damage",
+    "corruption",
     [flip_in_data, lose_a_data_file, flip_in_journal, lose_journal, lose_segments, lose_a_shard, lose_everything],
 )
 def test_a_node_with_corrupt_or_lost_files_is_repaired_while_the_others_serve(
-    cluster: TestCluster, damage: Callable[[NodeProcess], None]
+    cluster: TestCluster, corruption: Callable[[NodeProcess], None]
 ) -> None:
     cluster.start()
     victim, *others = cluster.nodes
     with writing(others) as writers:
         assert victim.stop() == 0
         size = victim.log_file.stat().st_size
-        damage(victim)
+        corruption(victim)
         go_on(writers)
         victim.start()
         cluster.wait_ready()
@@ -162,7 +162,7 @@ def assert_repairs_itself(cluster: TestCluster, victim: NodeProcess, log_bytes: 
 @pytest.mark.parametrize("command", ["GET", "STRLEN"])
 def test_a_read_that_hits_corruption_is_served_by_another_replica(cluster: TestCluster, command: str) -> None:
     cluster.start()
-    cluster.wait_home()
+    cluster.wait_preferred_leaders()
     victim = cluster.leader(1)
     log_bytes, pid = victim.log_file.stat().st_size, victim.pid
     key = plant_damage(cluster, victim, command)
@@ -176,7 +176,7 @@ def test_a_read_that_hits_corruption_is_served_by_another_replica(cluster: TestC
 def test_a_write_that_hits_corruption_is_applied_once_or_reported_as_unknown(cluster: TestCluster) -> None:
     """APPEND reads the value on the leader, where it executes."""
     cluster.start()
-    cluster.wait_home()
+    cluster.wait_preferred_leaders()
     victim = cluster.leader(1)
     log_bytes, pid = victim.log_file.stat().st_size, victim.pid
     key = plant_damage(cluster, victim, "APPEND")
@@ -226,7 +226,7 @@ def test_corruption_found_by_a_merge_is_repaired(cluster: TestCluster) -> None:
 
 def test_a_leader_does_not_propagate_corruption_to_a_wiped_node(cluster: TestCluster) -> None:
     cluster.start()
-    cluster.wait_home()
+    cluster.wait_preferred_leaders()
     leader, (empty, _) = cluster.leader(1), cluster.followers(1)
     log_bytes, pid = leader.log_file.stat().st_size, leader.pid
     keys = cluster.keys_of_shard(1, 400, "spread:")

@@ -13,7 +13,7 @@ from tests.support.cluster import TestCluster, running_cluster, wait_until
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     with running_cluster(tmp_path_factory.mktemp("scripts"), shards=1) as cluster:
-        cluster.wait_home()
+        cluster.wait_preferred_leaders()
         yield cluster
 
 

@@ -128,7 +128,7 @@ def check(cluster: TestCluster, tags: Sequence[str], tellers: Sequence[Teller]) 
 
 def test_counters_lose_no_update_when_each_leader_is_killed(tmp_path: Path) -> None:
     with running_cluster(tmp_path) as cluster:
-        cluster.wait_home()
+        cluster.wait_preferred_leaders()
         tags = [cluster.keys_of_shard(shard, 1)[0].split("{")[1].split("}")[0] for shard in range(3)]
         with counting(cluster, tags) as tellers:
             for shard in range(3):

@@ -20,7 +20,7 @@ import structlog
 from tests.fuzz.source import ByteRandom
 from tests.fuzz.targets import HANG_S, TARGETS
 
-TURN_S = 2.0
+ITERATION_S = 2.0
 
 
 def main() -> int:
@@ -46,7 +46,7 @@ def _by_seeds(names: list[str], seconds: float, seed: int) -> int:
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         for name in names:
-            turn_end = min(time.monotonic() + TURN_S, end)
+            turn_end = min(time.monotonic() + ITERATION_S, end)
             while time.monotonic() < turn_end:
                 cases[name] += 1
                 failures[name] += not _passes(name, next(seeds))

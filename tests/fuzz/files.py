@@ -179,7 +179,7 @@ def journals(rng: Random) -> None:
     path = _directory()
     try:
         heads = [Head.decode(data) for data in files.values()]
-        marks = [head.stamp[0] for head in heads if head is not None]
+        marks = [head.frame_key[0] for head in heads if head is not None]
         damaged = _damage(rng, files, (MAGIC, rng.choice(marks), FRAME.pack(rng.choice(marks), 0, 2**63, 5, 5)))
         for name, data in damaged.items():
             (path / name).write_bytes(data)
@@ -217,7 +217,7 @@ def _make_checksums_right(rng: Random, path: Path) -> None:
     head, at = Head.decode(data), HEAD_BYTES
     if head is None:
         return
-    mark, seed = head.stamp
+    mark, seed = head.frame_key
     while at + FRAME.size <= len(data) and data[at : at + 4] == mark:
         _, _, body_bytes, _, _ = FRAME.unpack_from(data, at)
         end = at + FRAME.size + body_bytes

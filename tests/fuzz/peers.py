@@ -280,7 +280,7 @@ def raft_message(rng: Random, replica: Replica) -> list[Any]:
             [raft.PREVOTED, 0, group.term + 1, True],
             [raft.PREVOTED, 0, term, bool(rng.randrange(2))],
             [raft.TIMEOUT_NOW, 0, term],
-            [raft.ASIDE, 0],
+            [raft.STOPPING, 0],
             [raft.SNAPSHOT_BEGIN, 0, 5, term, last + 10, term, [["000001.0.data", 30], ["000002.0.data", 0]]],
             [raft.SNAPSHOT_CHUNK, 0, 5, rng.randrange(2), rng.randrange(2), rng.choice((0, 0, len(data))), data],
             [raft.SNAPSHOT_END, 0, 5, rng.randrange(3)],
@@ -298,7 +298,7 @@ def raft_message(rng: Random, replica: Replica) -> list[Any]:
     )
 
 
-def proposers_message(rng: Random, replica: Replica, requests: list[int]) -> list[Any]:
+def shard_message(rng: Random, replica: Replica, requests: list[int]) -> list[Any]:
     """Generates a message of any kind that another node's shard handle could send now."""
     term = rng.choice((-1, replica.group.term))
     request = rng.choice(requests or [1])
@@ -313,7 +313,7 @@ def proposers_message(rng: Random, replica: Replica, requests: list[int]) -> lis
             [messages.READ, 0, 3, term, [*_READS, exec_args([], _READS), [WATCH_OP, b"k"]]],
             [messages.READ_DONE, 0, request, *outcome],
             [messages.READ_DONE, 0, request, 0, [LargeBulk(4, [])], [b"ab", b"cd"]],
-            [messages.FORWARD_LONG, 0, 1, term, long_runs, [b"lo", b"ng"]],
+            [messages.FORWARD_LARGE, 0, 1, term, long_runs, [b"lo", b"ng"]],
             [messages.LATER, 0, request, 1 << 20],
             [ACKS_REQUEST, 0, 1, rng.choice((0, 5))],
             [ACKS_RESPONSE, 0, 1, 5, 2],
@@ -382,14 +382,14 @@ class Talk:
         self.tracking = Tracking({session.id: connection}, outbox, [0] * 16384, 1, "life")
         self.tracking.turn_on(Tracker(connection, b"mark"), [b""])
         self.messaging = Messaging(channels, self.news)
-        self.feed = Feed("n1", [replica.proposer], self.news, self.tracking)
-        self.notifier = Notifier([replica.proposer], channels, self.news, self.feed, lambda _: None)
+        self.feed = Feed("n1", [replica.handle], self.news, self.tracking)
+        self.notifier = Notifier([replica.handle], channels, self.news, self.feed, lambda _: None)
         self.notifier.configure("KEAmn")
         self.pause = Pause(self.news, lambda _: None)
         self.feed.begin()
 
     def turn(self) -> None:
-        self.tracking.end_turn()
+        self.tracking.end_iteration()
         self.feed.tick()
         self.pause.tick()
         self.news.tick()
@@ -430,12 +430,12 @@ class FuzzedNode:
             disk=Disk(),
             now=lambda: 0.0,  # type: ignore[arg-type]
         )
-        self.acks = Acks("n1", [self.replica.proposer], self._send)
-        self.evictor = Evictor("n1", [self.replica.proposer], [self.replica], lambda _: None, lambda *_: None)
+        self.acks = Acks("n1", [self.replica.handle], self._send)
+        self.evictor = Evictor("n1", [self.replica.handle], [self.replica], lambda _: None, lambda *_: None)
         nodes = [Node(name, "127.0.0.1", 1, 2, 3) for name in ("n1", *PEERS)]
         self.endpoints = Endpoints(Topology.build(nodes, 1, len(nodes)), "n1", lambda _: None)
         links: Any = SimpleNamespace(links=dict.fromkeys(PEERS), send=self._send)
-        roll: Any = (self.replica.proposer, self.replica, links, path / "users", AtOnce(), Disk())
+        roll: Any = (self.replica.handle, self.replica, links, path / "users", AtOnce(), Disk())
         self.shared_users = SharedUsers(Access(Live(load(environ={}, flags=flags)), {}), *roll)
         self.shared_users.start()
         self.talk = Talk(self.replica, self._send)
@@ -463,29 +463,29 @@ class FuzzedNode:
         elif received[0] >= ACKS_REQUEST:
             self.acks.receive(peer, received)
         else:
-            self.replica.proposer.receive(peer, received)
+            self.replica.handle.receive(peer, received)
 
     def turn(self) -> None:
         self.replica.pump()
         self.talk.turn()
         self.journal.flush()
-        self.replica.apply_answered()
+        self.replica.apply_acknowledged()
         for shard_log in self.journal.count_written():
             if shard_log is self.replica.group.log:
                 self.replica.group.durable_advanced()
 
     def client(self, rng: Random) -> Waiter:
         waiter = Waiter()
-        proposer = self.replica.proposer
+        handle = self.replica.handle
         if rng.randrange(2):
-            proposer.write(waiter, 0, [b"SET", b"k", b"v"])
+            handle.write(waiter, 0, [b"SET", b"k", b"v"])
         else:
-            proposer.read(waiter, 0, [b"GET", b"k"])
+            handle.read(waiter, 0, [b"GET", b"k"])
         return waiter
 
     def requests(self) -> list[int]:
-        proposer = self.replica.proposer
-        return [*proposer.outcomes.forwards, *([asked.request] if (asked := proposer.reads.asked) else [])]
+        handle = self.replica.handle
+        return [*handle.inflight.forwards, *([asked.request] if (asked := handle.reads.asked) else [])]
 
     def close(self) -> None:
         self.replica.close()
@@ -559,7 +559,7 @@ def _converse(rng: Random, node: FuzzedNode, time: Time) -> None:
     for _ in range(rng.randrange(1, 20)):
         time.at += rng.choice((0.0, 0.01, 0.01, 0.3, 0.6))
         node.replica.tick()
-        node.replica.proposer.tick()
+        node.replica.handle.tick()
         if rng.randrange(4) == 0:
             node.client(rng)
             node.turn()
@@ -567,7 +567,7 @@ def _converse(rng: Random, node: FuzzedNode, time: Time) -> None:
         if kind > 1:
             fair = raft_message(rng, node.replica)
         else:
-            fair = news_message(rng) if kind else proposers_message(rng, node.replica, node.requests())
+            fair = news_message(rng) if kind else shard_message(rng, node.replica, node.requests())
         said = decode(encode(bend(rng, fair) if rng.randrange(2) else fair))
         if not said or type(said) is not list or type(said[0]) is not int or len(said) < 2 or said[1] != 0:
             continue  # handled by the link and the node; see `frames_after_the_handshake`

@@ -61,7 +61,7 @@ def _stream(rng: Random) -> bytes:
     ]
     head = [rng.choice((ids[2], ids[2], b"\xff" * 16)), rng.choice((bytes(16), *ids)), number(3), 1]
     dumped = rdb.dump(STREAM, [head, entries, rows])
-    source = Reader(dumped, 2, len(dumped), version=rdb.VERSION, room_bytes=UNLIMITED)
+    source = Reader(dumped, 2, len(dumped), version=rdb.VERSION, available_bytes=UNLIMITED)
     first_id, items = source.string(), listpack(source.string())
     if rng.randrange(2):
         items[rng.randrange(len(items))] = rng.choice((b"", b"x", b"%d" % rng.choice(EXTREMES), b"9" * 30))

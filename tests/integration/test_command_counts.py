@@ -34,7 +34,7 @@ async def ask(client: Client, commands: list[str]) -> None:
 
 
 async def _lead(node: Node) -> None:
-    while not all(proposer.serves_reads for proposer in node.core.proposers):  # noqa: ASYNC110 - nobody tells
+    while not all(handle.serves_reads for handle in node.core.handles):  # noqa: ASYNC110 - nobody tells
         await asyncio.sleep(0.01)
 
 
@@ -60,8 +60,8 @@ class Asking:
             await asyncio.wait_for(_lead(node), 30)
             await act(client)
             client[1].close()
-            assert all(proposer.command_counts[not cluster_view] == 0 for proposer in node.core.proposers)
-            return [proposer.command_counts[cluster_view] for proposer in node.core.proposers]
+            assert all(handle.command_counts[not cluster_view] == 0 for handle in node.core.handles)
+            return [handle.command_counts[cluster_view] for handle in node.core.handles]
         finally:
             node.stop()
             await node.run_until_stopped()

@@ -30,7 +30,7 @@ async def run(node: NodeCore, *commands: list[bytes]) -> dict[int, object]:
     """Runs the commands as one client of `node` and returns their replies by position."""
     part = Asked()
     for token, args in enumerate(commands):
-        node.proposers[0].write(part, token, args)
+        node.handles[0].write(part, token, args)
     await part.wait()
     return part.answers
 
@@ -66,7 +66,7 @@ def test_only_the_commands_of_a_batch_that_need_a_corrupt_record_fail(tmp_path: 
 def test_a_write_to_a_record_corrupt_on_the_leader_is_executed_by_the_next_leader(tmp_path: Path, data: bytes) -> None:
     async def scenario() -> None:
         async with serving(*cluster(tmp_path)) as nodes:
-            (leader,) = [node for node in nodes if node.proposers[0].leads]
+            (leader,) = [node for node in nodes if node.handles[0].leads]
             await run(leader, [b"APPEND", b"bad", LONG])
             await run(leader, [b"SETRANGE", b"bad", b"0", b"x"])
             damage(leader.replicas[0].engine, LONG)

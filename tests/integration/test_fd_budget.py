@@ -48,12 +48,12 @@ def test_maxclients_follows_free_descriptors_up_to_the_configured_value(config: 
     live = Live(config)
     live.guard(lambda _config: pytest.fail("nobody has asked for anything") if not asked else None)
     asked = False
-    replica: Any = SimpleNamespace(engine=SimpleNamespace(file_count=0), proposer=MagicMock())
+    replica: Any = SimpleNamespace(engine=SimpleNamespace(file_count=0), handle=MagicMock())
     places = ConnectionLimit(live, [replica])
     most = live.config.maxclients
     assert 500 < most < 1000
     for replica.engine.file_count, wanted in ((100, most - 100), (5000, CLIENTS_MIN), (50, most - 50)):
-        places.look()
+        places.poll()
         assert live.config.maxclients == wanted
     assert not live.changed  # otherwise CONFIG REWRITE would persist the adjusted value
     asked = True
@@ -62,7 +62,7 @@ def test_maxclients_follows_free_descriptors_up_to_the_configured_value(config: 
     live.set({"maxclients": "300"})
     asked = False
     for replica.engine.file_count, wanted in ((0, 300), (900, CLIENTS_MIN), (0, 300)):
-        places.look()
+        places.poll()
         assert live.config.maxclients == wanted
     assert live.changed == {"maxclients"}
 
@@ -85,11 +85,11 @@ def test_startup_fails_if_the_descriptor_limit_leaves_no_room_for_clients(
     assert start == "ulimit -n: 100 is not enough for the server to start, increase it to at least"
     monkeypatch.setattr(fd_budget, "allowed", lambda: int(least))
     fd_budget.check(config)
-    assert fd_budget.has_room(config, 0)
+    assert fd_budget.has_capacity(config, 0)
     (tmp_path / "shard-0").mkdir()
     (tmp_path / "shard-0" / "000001.0.data").touch()
     fd_budget.check(config)  # a node that ran with this limit must be able to restart
-    assert not fd_budget.has_room(config, 1)
+    assert not fd_budget.has_capacity(config, 1)
 
 
 @contextmanager

@@ -65,8 +65,8 @@ def test_setbit_on_a_large_string_never_rewrites_the_whole_value(
     async def scenario() -> None:
         async with serving(*configs) as nodes:
             part = Waiter()
-            nodes[0].proposers[0].batcher.join(part)
-            nodes[0].proposers[0].batcher.put(slot_of(KEY), KEY, bytes(VALUE_BYTES))
+            nodes[0].handles[0].batcher.join(part)
+            nodes[0].handles[0].batcher.put(slot_of(KEY), KEY, bytes(VALUE_BYTES))
             await part.wait()
             await written.by_setting_bits(nodes, dict.fromkeys(places[:500], 1), at_once=1)
         async with serving(*configs) as nodes:

@@ -23,7 +23,7 @@ def test_a_new_remote_leader_or_term_is_logged_once() -> None:
     news = LeaderChangeLog("n1", 5.0, 0.0)
     with capture_logs() as events:
         for at, now in enumerate([("n2", 1), ("n2", 1), ("n3", 2), ("n3", 2), ("n1", 3), ("n3", 4), ("n3", 5)]):
-            news.look(group(*now), float(at))
+            news.poll(group(*now), float(at))
     told = [("n2", 1), ("n3", 2), ("n3", 4), ("n3", 5)]
     assert events == [TOLD | {"leader": leader, "term": term} for leader, term in told]
 
@@ -32,11 +32,11 @@ def test_a_missing_leader_is_logged_once_after_a_delay_and_so_is_the_next_leader
     """The leader counts as missing both when it is unknown and while the replica runs a pre-vote."""
     news = LeaderChangeLog("n1", 5.0, 0.0)
     with capture_logs() as events:
-        news.look(group("n2", 1), 10.0)
+        news.poll(group("n2", 1), 10.0)
         for now in range(11, 30):
-            news.look(group("n2", 1, asks=True) if now % 2 else group(None, 1), float(now))
-        news.look(group("n2", 1), 30.0)
-        news.look(group(None, 1), 31.0)
+            news.poll(group("n2", 1, asks=True) if now % 2 else group(None, 1), float(now))
+        news.poll(group("n2", 1), 30.0)
+        news.poll(group(None, 1), 31.0)
     missed = {"event": "no_leader", "log_level": "warning", "shard": 2, "term": 1, "missed_s": 5.0}
     assert events == [TOLD | {"leader": "n2", "term": 1}, missed, TOLD | {"leader": "n2", "term": 1}]
 

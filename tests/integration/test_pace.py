@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from respkv.shard.pipeline.leader import HELD_BYTES_MAX
-from respkv.shard.pipeline.pace import PATIENCE_S, TRUSTED, BatchPacer
+from respkv.shard.pipeline.pace import HOLD_MAX_S, TRUSTED, BatchPacer
 from tests.support.nodes import Waiter, alone, serving
 from tests.support.raft_world import World, writes
 from tests.support.worlds import idle, outcome, worlds
@@ -17,7 +17,7 @@ from tests.support.worlds import idle, outcome, worlds
 
 @pytest.fixture
 def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., World]]:
-    yield from worlds(tmp_path, monkeypatch, proposers=True)
+    yield from worlds(tmp_path, monkeypatch, handles=True)
 
 
 @pytest.mark.parametrize(
@@ -39,7 +39,7 @@ def test_a_batch_is_held_while_each_loop_iteration_adds_writes(gathered: list[in
     pace = BatchPacer(lambda: 0.0)
     found = []
     for count in gathered:
-        pace.look(count)
+        pace.poll(count)
         found.append(pace.holds)
     assert found == held
 
@@ -47,20 +47,20 @@ def test_a_batch_is_held_while_each_loop_iteration_adds_writes(gathered: list[in
 def test_clients_split_into_two_batches_are_merged_again() -> None:
     pace = BatchPacer(lambda: 0.0)
     for gathered in 1, 25:  # a single client, then the first half of the clients
-        pace.look(gathered)
+        pace.poll(gathered)
     held = []
     for _ in range(2 * TRUSTED):
-        pace.look(25)
+        pace.poll(25)
         held.append(pace.holds)
         if pace.holds:
             break
     assert held == [False] * (len(held) - 1) + [True]
     assert len(held) <= TRUSTED + 1
-    pace.look(50)  # the second half has arrived
-    pace.look(50)
+    pace.poll(50)  # the second half has arrived
+    pace.poll(50)
     assert not pace.holds
-    pace.look(0)
-    pace.look(25)
+    pace.poll(0)
+    pace.poll(25)
     assert pace.holds
 
 
@@ -68,8 +68,8 @@ def test_a_batch_is_released_after_the_maximum_delay() -> None:
     now = 7.0
     pace = BatchPacer(lambda: now)
     for count, after_s, holds in [(2, 0.0, True), (4, 0.9, True), (6, 1.0, False), (2, 1.1, True), (4, 2.0, True)]:
-        now = 7.0 + after_s * PATIENCE_S
-        pace.look(count)
+        now = 7.0 + after_s * HOLD_MAX_S
+        pace.poll(count)
         assert pace.holds is holds
 
 
@@ -84,20 +84,20 @@ def test_a_shard_holds_only_small_batches(
     world = make(size)
     leader = world.leader()
     world.settle(0.3)
-    proposer = leader.proposer
-    assert proposer is not None
-    before = proposer.leading.proposed
-    proposer.leading.pace.holds = True
+    handle = leader.handle
+    assert handle is not None
+    before = handle.leader_role.proposed
+    handle.leader_role.pace.holds = True
     clients = [writes(world, leader, [b"a"], plain=True)]
-    proposer.batcher.join(Waiter(value_bytes))
-    proposer.batcher.put(0, b"a'", b"v")
-    proposer.pump()
-    assert proposer.leading.proposed - before == entries - 1
+    handle.batcher.join(Waiter(value_bytes))
+    handle.batcher.put(0, b"a'", b"v")
+    handle.pump()
+    assert handle.leader_role.proposed - before == entries - 1
     assert leader.scheduled  # it runs again in the next loop iteration
     clients.append(writes(world, leader, [b"b"]))
-    proposer.leading.pace.holds = False
+    handle.leader_role.pace.holds = False
     world.settle(0.3)
-    assert proposer.leading.proposed - before == entries
+    assert handle.leader_role.proposed - before == entries
     assert {outcome(client) for client in clients} == {"applied"}
     idle(world)
 
@@ -106,15 +106,17 @@ def test_a_node_holds_the_batches_of_all_shards_until_an_iteration_adds_nothing(
     async def scenario() -> None:
         async with serving(alone(tmp_path)) as (node,):
             node.pace._now = lambda: 0.0  # freeze the clock so that the delay never expires
-            proposers = node.proposers
-            before = [proposer.leading.proposed for proposer in proposers]
+            handles = node.handles
+            before = [handle.leader_role.proposed for handle in handles]
             part = Waiter()
             for each_brings, proposed in (1, [0, 0, 0]), (2, [0, 0, 0]), (0, [1, 1, 0]):
-                for proposer in proposers[:2]:
+                for handle in handles[:2]:
                     for _ in range(each_brings):
-                        proposer.write(part, 0, [b"INCR", b"key"])
+                        handle.write(part, 0, [b"INCR", b"key"])
                 node.scheduler.run()
-                assert [each.leading.proposed - last for each, last in zip(proposers, before, strict=True)] == proposed
+                assert [
+                    each.leader_role.proposed - last for each, last in zip(handles, before, strict=True)
+                ] == proposed
             await part.wait()
             assert part.replies == [1, 2, 3] * 2
 

@@ -18,7 +18,7 @@ from respkv.node.core import NodeCore
 from respkv.node.journal_sync import INLINE_SYNC_BYTES_MAX
 from respkv.raft.clock import Clock
 from respkv.raft.messages import ACK
-from respkv.shard.pipeline import applier as applying
+from respkv.shard.pipeline import applier as applier_module
 from respkv.shard.pipeline.applier import DECODED_MAX, Applier
 from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.protocol import validation
@@ -38,7 +38,7 @@ def cluster(tmp_path: Path) -> list[Config]:
 def incr(node: NodeCore, key: bytes) -> Waiter:
     """Submits an INCR to the first shard."""
     part = Waiter()
-    node.proposers[0].write(part, 0, [b"INCR", key])
+    node.handles[0].write(part, 0, [b"INCR", key])
     return part
 
 
@@ -79,9 +79,9 @@ def test_a_put_is_acknowledged_after_the_sync_and_before_it_is_applied(tmp_path:
         async with serving(alone(tmp_path)) as (node,):
             await nothing_open(node)
             node.journal_sync.syncer._is_fast = True
-            sync_all, send = node.journal_sync.syncer._sync_all, node.server.writer.send_posted
-            applying = node.replicas[0].proposer.applying
-            apply = applying.apply
+            sync_all, send = node.journal_sync.syncer._sync_all, node.server.writer.send_queued
+            applier = node.replicas[0].handle.applier
+            apply = applier.apply
 
             def noted(what: str, call: Callable[..., Any]) -> Callable[..., Any]:
                 def told(*args: Any) -> Any:
@@ -91,15 +91,15 @@ def test_a_put_is_acknowledged_after_the_sync_and_before_it_is_applied(tmp_path:
                 return told
 
             node.journal_sync.syncer._sync_all = noted("synced", sync_all)  # type: ignore[method-assign]
-            node.server.writer.send_posted = noted("sent", send)  # type: ignore[method-assign]
-            applying.apply = noted("applied", apply)  # type: ignore[method-assign]
+            node.server.writer.send_queued = noted("sent", send)  # type: ignore[method-assign]
+            applier.apply = noted("applied", apply)  # type: ignore[method-assign]
             part = Put()
-            node.proposers[0].batcher.join(part)
-            node.proposers[0].batcher.put(0, b"key", b"value")
+            node.handles[0].batcher.join(part)
+            node.handles[0].batcher.put(0, b"key", b"value")
             node.scheduler.run()
             assert story == ["sent", "synced", "answered", "sent", "applied", "sent"]
             assert part.ended.is_set()
-            assert node.proposers[0].get_plain(0, b"key") == b"value"
+            assert node.handles[0].get_plain(0, b"key") == b"value"
             assert node.replicas[0].group.lease_until > Clock.now()  # the lease is valid after the apply
 
     asyncio.run(scenario())
@@ -115,13 +115,13 @@ def test_cache_invalidations_are_sent_no_later_than_the_write_is_acknowledged(tm
             (reader, caching), (others_reader, other) = [await asyncio.open_connection("127.0.0.1", port) for _ in "12"]
             caching.write(b"HELLO 3\r\nCLIENT TRACKING ON\r\nGET key\r\n")
             await reader.readuntil(b"+OK\r\n_\r\n")
-            send = node.server.writer.send_posted
+            send = node.server.writer.send_queued
 
             def noted() -> None:
-                sent.extend(data for _, data in node.server.writer.posted)
+                sent.extend(data for _, data in node.server.writer.queued)
                 send()
 
-            node.server.writer.send_posted = noted  # type: ignore[method-assign]
+            node.server.writer.send_queued = noted  # type: ignore[method-assign]
             (caching if own else other).write(b"SET key value\r\n")
             await (reader if own else others_reader).readuntil(b"+OK\r\n")
             await until(lambda: b"invalidate" in b"".join(sent))
@@ -140,15 +140,15 @@ def test_replies_are_sent_before_a_suspended_execution_resumes(tmp_path: Path, i
         async with serving(alone(tmp_path)) as (node,):
             await nothing_open(node)
             replica = node.replicas[0]
-            pump, send, running = replica.pump, node.server.writer.send_posted, replica.leading._running
+            pump, send, running = replica.pump, node.server.writer.send_queued, replica.leader_role._running
             replica.pump = lambda: story.append("the run goes on")  # type: ignore[method-assign]
-            node.server.writer.send_posted = lambda: story.append("sent")  # type: ignore[method-assign]
+            node.server.writer.send_queued = lambda: story.append("sent")  # type: ignore[method-assign]
             if is_suspended:
-                replica.leading._running = [MagicMock()]
+                replica.leader_role._running = [MagicMock()]
             node.scheduler.wake(replica)
             node.scheduler.run()
-            replica.pump, node.server.writer.send_posted = pump, send  # type: ignore[method-assign]
-            replica.leading._running = running
+            replica.pump, node.server.writer.send_queued = pump, send  # type: ignore[method-assign]
+            replica.leader_role._running = running
 
     asyncio.run(scenario())
     assert story[:2] == (["sent", "the run goes on"] if is_suspended else ["the run goes on", "sent"])
@@ -161,8 +161,8 @@ def test_a_large_write_completes_over_several_loop_iterations(tmp_path: Path) ->
             node.journal_sync.syncer._is_fast = True
             for value_bytes in (1 << 10, 9 << 20, 1 << 10):
                 part = Waiter()
-                node.proposers[0].batcher.join(part)
-                node.proposers[0].batcher.put(slot_of(b"key"), b"key", b"v" * value_bytes)
+                node.handles[0].batcher.join(part)
+                node.handles[0].batcher.put(slot_of(b"key"), b"key", b"v" * value_bytes)
                 await part.wait()
                 record = node.replicas[0].engine.get(b"key")
                 assert record is not None
@@ -175,12 +175,12 @@ def test_a_large_write_extends_its_deadline(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with serving(alone(tmp_path)) as (node,):
             await nothing_open(node)
-            part, proposer = Waiter(), node.proposers[0]
-            proposer.write(part, 0, [b"SETRANGE", b"key", b"%d" % (32 << 20), b"end"])
-            while not proposer.outcomes.proposals:
+            part, handle = Waiter(), node.handles[0]
+            handle.write(part, 0, [b"SETRANGE", b"key", b"%d" % (32 << 20), b"end"])
+            while not handle.inflight.proposals:
                 node.scheduler.run()
-            [proposal] = proposer.outcomes.proposals.values()
-            assert proposal.batches[0].deadline > proposer.batcher.now() + proposer.timeout_s + 2
+            [proposal] = handle.inflight.proposals.values()
+            assert proposal.batches[0].deadline > handle.batcher.now() + handle.timeout_s + 2
             await part.wait()
             assert part.replies == [(32 << 20) + 3]
 
@@ -196,7 +196,7 @@ def test_a_write_that_arrives_during_a_sync_waits_for_the_next_iteration(tmp_pat
             sync_all = node.journal_sync.syncer._sync_all
 
             def come_in_between(descriptors: tuple[int, ...]) -> Any:
-                node.proposers[0].write(second, 0, [b"INCR", b"a"])
+                node.handles[0].write(second, 0, [b"INCR", b"a"])
                 return sync_all(descriptors)
 
             node.journal_sync.syncer._sync_all = come_in_between  # type: ignore[method-assign]
@@ -257,7 +257,7 @@ def test_a_follower_with_a_fast_disk_acknowledges_an_entry_in_the_same_iteration
 
     async def scenario() -> None:
         async with serving(*cluster(tmp_path)) as nodes:
-            (leader,) = [node for node in nodes if node.proposers[0].leads]
+            (leader,) = [node for node in nodes if node.handles[0].leads]
             follower = nodes[nodes.index(leader) - 1]
             follower.journal_sync.syncer._is_fast = True
             follow(follower, leader.config.node)
@@ -275,7 +275,7 @@ def test_a_follower_with_a_fast_disk_acknowledges_an_entry_in_the_same_iteration
 
 def test_a_follower_decodes_an_entry_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     decoded: list[tuple[str, bytes]] = []
-    for module in validation, applying:
+    for module in validation, applier_module:
 
         def noted(command: bytes, name: str = module.__name__) -> Entry:
             decoded.append((name, command))
@@ -285,7 +285,7 @@ def test_a_follower_decodes_an_entry_once(tmp_path: Path, monkeypatch: pytest.Mo
 
     async def scenario() -> None:
         async with serving(*cluster(tmp_path)) as nodes:
-            (leader,) = [node for node in nodes if node.proposers[0].leads]
+            (leader,) = [node for node in nodes if node.handles[0].leads]
             part = incr(leader, b"key")
             index = leader.replicas[0].group.log[-1][1] + 1
             await part.wait()
@@ -298,23 +298,23 @@ def test_a_follower_decodes_an_entry_once(tmp_path: Path, monkeypatch: pytest.Mo
 
 def test_a_decoded_entry_is_reused_only_for_the_same_command() -> None:
     machine = MagicMock()
-    outcomes = InFlightBatches(MagicMock(), MagicMock(), send=MagicMock(), wake=MagicMock())
-    applying = Applier(
-        "b", MagicMock(writer=machine), outcomes, MagicMock(), wake=MagicMock(), offload=MagicMock(), fatal=MagicMock()
+    inflight = InFlightBatches(MagicMock(), MagicMock(), send=MagicMock(), wake=MagicMock())
+    applier = Applier(
+        "b", MagicMock(writer=machine), inflight, MagicMock(), wake=MagicMock(), offload=MagicMock(), fatal=MagicMock()
     )
     command, other = (encode_entry(now_ms, [], []) for now_ms in (1, 2))
     decoded = Entry(7, [], [])
-    applying.keep_decoded(5, command, decoded)
-    applying.keep_decoded(6, command, decoded)
-    applying.apply(5, 1, command)
+    applier.keep_decoded(5, command, decoded)
+    applier.keep_decoded(6, command, decoded)
+    applier.apply(5, 1, command)
     assert machine.apply.call_args.args[2] == 7
-    applying.apply(6, 1, other)  # a different leader's entry at the same index
+    applier.apply(6, 1, other)  # a different leader's entry at the same index
     assert machine.apply.call_args.args[2] == 2
-    assert not applying._decoded
+    assert not applier._decoded
     for index in range(7, 8 + DECODED_MAX):
-        applying.keep_decoded(index, command, decoded)
-        assert len(applying._decoded) <= DECODED_MAX
-    applying.apply(7, 1, command)
+        applier.keep_decoded(index, command, decoded)
+        assert len(applier._decoded) <= DECODED_MAX
+    applier.apply(7, 1, command)
     assert machine.apply.call_args.args[2] == 1
 
 
@@ -324,17 +324,17 @@ def test_queued_commands_do_not_time_out_while_slow_commands_make_progress(
     async def scenario() -> None:
         async with serving(alone(tmp_path)) as (node,):
             await nothing_open(node)
-            monkeypatch.setattr(executor, "LONG_RUN_S", 0.0)  # treats every command as slow
-            proposer, now, passed_s = node.proposers[0], node.proposers[0].batcher.now, 0.0
-            proposer.batcher.now = lambda: now() + passed_s
+            monkeypatch.setattr(executor, "SLOW_RUN_S", 0.0)  # treats every command as slow
+            handle, now, passed_s = node.handles[0], node.handles[0].batcher.now, 0.0
+            handle.batcher.now = lambda: now() + passed_s
             parts = []
             for _ in range(20):
                 parts.append(incr(node, b"k"))
-                proposer.outcomes.close(proposer.batcher)
+                handle.inflight.close(handle.batcher)
             for part in parts:
                 await part.wait()
-                passed_s += proposer.timeout_s / 5
-                proposer.tick()
+                passed_s += handle.timeout_s / 5
+                handle.tick()
             assert [part.replies for part in parts] == [[number] for number in range(1, 21)]
 
     asyncio.run(scenario())

@@ -243,7 +243,7 @@ class Shard:
         self.machine = Machine(Bitcask(path, **LAYOUT))
 
     def __call__(self, *args: bytes) -> Any:
-        machine, now_ms = self.machine, self.machine.stamp_ms()
+        machine, now_ms = self.machine, self.machine.next_timestamp_ms()
         results: list[Result] = []
         suspender, scripts, until = machine.suspender, machine.scripts, time.monotonic() + 0.5
         is_over = suspender.begin(lambda: results.append(machine.run(now_ms, [Ops([list(args)])])))

@@ -110,10 +110,10 @@ def test_info_is_verbatim_text_with_a_blank_line_between_sections(wire: Wire) ->
 
 
 def test_info_reports_the_mode_of_the_port(port: int) -> None:
-    for door, enabled, mode in ((port, "0", "standalone"), (port + 1000, "1", "cluster")):
-        with Wire(door) as wire:
+    for listener, enabled, mode in ((port, "0", "standalone"), (port + 1000, "1", "cluster")):
+        with Wire(listener) as wire:
             found = info(wire)
-            assert (found["cluster_enabled"], found["redis_mode"], found["tcp_port"]) == (enabled, mode, str(door))
+            assert (found["cluster_enabled"], found["redis_mode"], found["tcp_port"]) == (enabled, mode, str(listener))
 
 
 def test_info_raft_has_a_line_for_each_shard(wire: Wire) -> None:

@@ -77,8 +77,8 @@ def test_no_node_is_listed_as_both_master_and_replica(ports: list[int], wire: Wi
 def test_all_nodes_report_the_same_slot_map_on_both_ports(ports: list[int], wire: Wire) -> None:
     expected = slots(wire)
     for port in ports:
-        for door in (port, port + CLUSTER_PORT):
-            with Wire(door) as other:
+        for listener in (port, port + CLUSTER_PORT):
+            with Wire(listener) as other:
                 assert slots(other) == expected
 
 

@@ -134,8 +134,8 @@ def test_hello_switches_the_protocol_of_its_own_reply(wire: Wire) -> None:
 
 
 def test_hello_reports_the_mode_of_the_port(port: int) -> None:
-    for door, mode in ((port, b"standalone"), (port + 1000, b"cluster")):
-        with Wire(door) as wire:
+    for listener, mode in ((port, b"standalone"), (port + 1000, b"cluster")):
+        with Wire(listener) as wire:
             assert b"$4\r\nmode\r\n$%d\r\n%b\r\n" % (len(mode), mode) in wire.raw("HELLO")
 
 
@@ -411,7 +411,7 @@ def outlet() -> Iterator[tuple[Callable[[bytes], None], Held, socket.socket]]:
 
         def send(data: bytes) -> None:
             writer.post(connection, data)
-            writer.send_posted()
+            writer.send_queued()
 
         yield send, transport, there
 

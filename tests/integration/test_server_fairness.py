@@ -9,7 +9,7 @@ import pytest
 
 from respkv.admin.client import parse_info
 from respkv.server.dispatch.runner import SEGMENT_COMMANDS, SEGMENTS_IN_FLIGHT_MAX
-from respkv.server.limits.fairness import SHARE_S, TURN_S, TimeSlices
+from respkv.server.limits.fairness import ITERATION_S, SHARE_S, TimeSlices
 from tests.support.running import Wire, eventually, respkv
 
 MANY = 4000
@@ -103,9 +103,9 @@ def test_deferred_clients_are_served_round_robin() -> None:
         shares.defer_commands(cast("Any", client))
     for _ in range(5):
         woken.clear()
-        shares.begin_turn(lambda _client, error: pytest.fail(str(error)))
-        assert shares.spent_s == pytest.approx(TURN_S)
-        shares.end_turn()
+        shares.begin_iteration(lambda _client, error: pytest.fail(str(error)))
+        assert shares.spent_s == pytest.approx(ITERATION_S)
+        shares.end_iteration()
         assert woken
     assert order == clients + clients
     assert shares.until(5.0) <= 5.0
@@ -113,7 +113,7 @@ def test_deferred_clients_are_served_round_robin() -> None:
 
 def test_a_client_gets_a_full_time_slice_so_that_a_short_pipeline_is_not_split() -> None:
     shares = TimeSlices(lambda: None)
-    shares.spent_s = TURN_S - SHARE_S / 1000
+    shares.spent_s = ITERATION_S - SHARE_S / 1000
     assert shares.until(5.0) == 5.0 + SHARE_S
 
 
@@ -128,6 +128,6 @@ def test_an_exception_affects_only_its_own_client() -> None:
     for client in (faulty, sound):
         shares.defer_commands(cast("Any", client))
     told: list[tuple[object, str]] = []
-    shares.begin_turn(lambda client, error: told.append((client, str(error))))
+    shares.begin_iteration(lambda client, error: told.append((client, str(error))))
     assert told == [(faulty, "a fault")]
     assert order == [sound]

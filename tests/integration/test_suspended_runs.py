@@ -57,7 +57,7 @@ def test_inspecting_a_key_does_not_count_as_an_access(tmp_path: Path, line: str,
 def test_a_large_value_is_read_in_chunks_for_get_in_lower_case(tmp_path: Path) -> None:
     with leading(tmp_path) as leader:
         leader.put(b"k", bytes(9 << 20))
-        value = leader.machine.long_value([b"get", b"k"])
+        value = leader.machine.large_value([b"get", b"k"])
         assert value is not None
         value.close()
 

@@ -168,7 +168,7 @@ def test_cluster_view_clients_fail_over_to_other_nodes(tmp_path: Path, program: 
         running_cluster(tmp_path / "cluster") as cluster,
         working(program, cluster.nodes[0].cluster_port, tmp_path, cluster_view=True) as libraries,
     ):
-        cluster.wait_home()
+        cluster.wait_preferred_leaders()
         go_on(libraries)
         for node in cluster.nodes:
             node.kill()

@@ -36,14 +36,14 @@ CACHE_BYTES = 3 * 4096  # a third goes to the tail cache: one page, which covers
 LAYOUT: dict[str, Any] = {"buckets": 7, "groups": [range(3), range(3, 7)]}
 
 
-LONG_BYTES = 30
+LARGE_BYTES = 30
 
 
 @pytest.fixture(autouse=True, scope="module")
 def small_constants() -> Iterator[None]:
     """Shrinks limits so that deltas are joined, strings rewritten and file numbers reused within a few steps."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(reading, "LONG_BYTES", LONG_BYTES)
+        patch.setattr(reading, "LARGE_BYTES", LARGE_BYTES)
         patch.setattr(batch, "DELTAS_MAX", 2)
         patch.setattr(batch, "DELTA_COST", 0)
         patch.setattr(batch, "PIECES_MAX", 8)
@@ -492,7 +492,7 @@ class BitcaskMachine(RuleBasedStateMachine):
         self._committed()
 
     def _long_strings(self) -> list[bytes]:
-        return [key for key, one in self.model.items() if one.type == 1 and len(one.value) >= LONG_BYTES]
+        return [key for key, one in self.model.items() if one.type == 1 and len(one.value) >= LARGE_BYTES]
 
     def _change(self, batch: Batch, key: bytes, pieces: list[tuple[float, bytes]], expire_ms: int) -> None:
         """Partially updates a value. The offsets in `pieces` are fractions of its length."""
@@ -601,7 +601,7 @@ class BitcaskMachine(RuleBasedStateMachine):
             is_changed = self.cask.buckets[bucket][key] >= chain.CHAIN_MIN
             answer = self.cask.get_plain(bucket, key)
             assert answer == (one.value if plain else False) or (is_changed and answer is False)
-            long = (one.type, one.expire_ms, len(one.value)) if len(one.value) >= LONG_BYTES else None
+            long = (one.type, one.expire_ms, len(one.value)) if len(one.value) >= LARGE_BYTES else None
             assert self.cask.measure(key, bucket) == long
             assert self.cask.find(key) in ((one.value if plain else one), long)
             reading = self.cask.read_long(key, bucket, 1000)

@@ -77,7 +77,7 @@ def test_a_mixed_cluster_behaves_like_a_single_node(version: Version, released: 
         current, old, _ = nodes.nodes
         TODAY.run(current)
         nodes.start()
-        nodes.wait_home()
+        nodes.wait_preferred_leaders()
         for number, node in enumerate(nodes.nodes, 1):
             assert datatypes.modify(node, number) == datatypes.modify(reference, number)
         for node in (current, old):

@@ -413,8 +413,8 @@ def lease_without_margin(replace: Callable[..., None]) -> None:
 
 @mutation("a lease starts when the acknowledgement is received", **_PAUSES, read_mode="lease")
 def lease_from_receive_time(replace: Callable[..., None]) -> None:
-    original = Lease.answered
-    replace(Lease, "answered", lambda self, name, sent: original(self, name, Clock.now()))
+    original = Lease.record_ack
+    replace(Lease, "record_ack", lambda self, name, sent: original(self, name, Clock.now()))
 
 
 @mutation("a lease is trusted although a paused machine freezes its clocks", **_FROZEN_CLOCKS, read_mode="readindex")
@@ -438,12 +438,12 @@ def reads_before_puts_are_applied(replace: Callable[..., None]) -> None:
     def promise(group: Group, index: int) -> None:
         group.replicator.promised = index
 
-    def apply_answered(self: LeaderRole) -> None:
+    def apply_acknowledged(self: LeaderRole) -> None:
         if not self._group.leader:
             self._group.apply_committed()
 
     replace(Group, "promise", promise)
-    replace(LeaderRole, "apply_acknowledged", apply_answered)
+    replace(LeaderRole, "apply_acknowledged", apply_acknowledged)
 
 
 @mutation(
@@ -469,13 +469,13 @@ def log_not_reset(replace: Callable[..., None]) -> None:
     replace(Group, "installed", installed)
 
 
-# --- proposer and server ---
+# --- shard handle and server ---
 
 
 @mutation("a read does not wait for earlier writes of its pipeline", pipeline_max=8)
 def own_writes_unseen(replace: Callable[..., None]) -> None:
     for module in (general, batched):
-        replace(module, "has_writes_in_flight", lambda connection, batch, proposer: False)
+        replace(module, "has_writes_in_flight", lambda connection, batch, handle: False)
 
 
 @mutation("a read is answered without a lease", **_ISOLATED_LEADER, pipeline_max=1, read_mode="lease")
@@ -513,9 +513,9 @@ def proposes_twice(replace: Callable[..., None]) -> None:
 
     def link_lost(self: ShardHandle, peer: str) -> None:
         original(self, peer)
-        forwards = self.outcomes.forwards
+        forwards = self.inflight.forwards
         for request in [request for request, batch in forwards.items() if batch.target == peer]:
-            self.outcomes.requeue([forwards.pop(request)])
+            self.inflight.requeue([forwards.pop(request)])
 
     replace(ShardHandle, "link_lost", link_lost)
 
@@ -528,7 +528,7 @@ def forwards_of_any_term(replace: Callable[..., None]) -> None:
 
 @mutation("a read expires keys by a time that no entry has recorded", **_EXPIRING)
 def expiry_by_one_clock(replace: Callable[..., None]) -> None:
-    replace(Machine, "require_certainty", lambda self, args: None)
+    replace(Machine, "check_expiry_applied", lambda self, args: None)
 
 
 @mutation("expiry counts from each replica's own clock", kinds=("expiring",), wall_skew_s=1000.0)
@@ -582,7 +582,7 @@ def trimmed_too_far(replace: Callable[..., None]) -> None:
 
 @mutation("a torn tail of the journal is accepted as intact", **_POWER, **_BUSY, value_bytes=(1, 1, 100, 1500))
 def torn_tail_accepted(replace: Callable[..., None]) -> None:
-    def read_frame(path: Any, data: Any, stamp: segment.Stamp, at: int) -> segment.Frame | None:
+    def read_frame(path: Any, data: Any, stamp: segment.FrameKey, at: int) -> segment.Frame | None:
         header = data[at : at + segment.FRAME.size]
         if len(header) < segment.FRAME.size or header[:4] != stamp[0]:
             return None
@@ -633,7 +633,7 @@ def runs_before_first_entry(replace: Callable[..., None]) -> None:
     assert may_run is not None
 
     def runs(self: LeaderRole) -> bool:
-        return may_run(self) if self._group.readable else not self._outcomes.proposals
+        return may_run(self) if self._group.readable else not self._inflight.proposals
 
     replace(LeaderRole, "_may_run", property(runs))
 
@@ -699,7 +699,7 @@ def no_entry_for_nothing(replace: Callable[..., None]) -> None:
         if ran is None or len(ran.changes.batch) or not self._reads._leadership.has_lease:
             return ran
         for batch in batches:
-            self._outcomes.settle(batch, batch.replies)
+            self._inflight.settle(batch, batch.replies)
         return None
 
     replace(LeaderRole, "_run", run_batches)
@@ -711,8 +711,8 @@ def replies_before_commit(replace: Callable[..., None]) -> None:
 
     def propose(self: LeaderRole) -> None:
         original(self)
-        for proposal in self._outcomes.proposals.values():
-            self._outcomes.settle_proposal(proposal)
+        for proposal in self._inflight.proposals.values():
+            self._inflight.settle_proposal(proposal)
 
     replace(LeaderRole, "_propose", propose)
 
@@ -728,7 +728,7 @@ def replies_to_another_request(replace: Callable[..., None]) -> None:
 
     def applied(self: Applier, entry: Entry, proposal: Any) -> None:
         for origin in entry.origins:
-            request, batch = next(iter(self._outcomes.forwards.items()), (0, None))
+            request, batch = next(iter(self._inflight.forwards.items()), (0, None))
             if origin.node == self._node and batch is not None:
                 replies = decode_replies(origin.replies, len(batch.sinks))
                 if replies is not None and len(replies) == len(batch.sinks):
@@ -744,7 +744,7 @@ def requests_divided(replace: Callable[..., None]) -> None:
 
     def take(self: LeaderRole) -> list[ClientBatch]:
         """Takes only the first command; the entry of the remaining ones names the request."""
-        batch = self._outcomes.queue[0]
+        batch = self._inflight.queue[0]
         if batch.origin is None or batch.request == 0 or len(batch.runs) != 1 or len(batch.sinks) < 2:
             return original(self)
         (run,), (part, _) = batch.runs, batch.sinks[0]
@@ -767,7 +767,7 @@ def requests_divided(replace: Callable[..., None]) -> None:
 def log_not_searched(replace: Callable[..., None]) -> None:
     def applied(self: Applier, entry: Entry, proposal: Any) -> None:
         if proposal is not None:
-            self._outcomes.settle_proposal(proposal)
+            self._inflight.settle_proposal(proposal)
 
     replace(Applier, "_applied", applied)
 

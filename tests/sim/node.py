@@ -61,9 +61,9 @@ class SimReplica(Replica):
         self.host.world.watch.applied(self, index, term, command, self.engine.applied)
         super()._apply(index, term, command)
 
-    def _apply_long(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
+    def _apply_chunked(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
         before, (command, *_) = self.engine.applied, self.group.log[index - self.group.log.base_index]
-        is_over = super()._apply_long(index, term, head, body)
+        is_over = super()._apply_chunked(index, term, head, body)
         if is_over:
             self.host.world.watch.applied(self, index, term, command, before)
         return is_over
@@ -77,7 +77,7 @@ class SimReplica(Replica):
 
     @property
     def is_healthy(self) -> bool:
-        return self.damage is None and self.group.votes
+        return self.corruption is None and self.group.votes
 
     def scan_for_corruption(self) -> None:
         """Reads all data, so that any undetected corruption is found."""
@@ -181,7 +181,7 @@ class SimSyncer:
         else:
             self.request(descriptors, sequence)
 
-    def end_turn(self) -> None:
+    def end_iteration(self) -> None:
         if self._inline is not None:
             request, self._inline = self._inline, None
             self._sync(*request, self._node.disk.begin_sync())
@@ -296,7 +296,7 @@ class SimNode:
         self.core = core = NodeCore(Live(config), world.topology, directory, environment)
         core.server.fault = _raise
         if not world.inline_sync:
-            core.pace.look = lambda _gathered: None
+            core.pace.poll = lambda _gathered: None
         for interval_s, action in ((TICK_S, core.tick), (MAINTENANCE_S, core.maintain), (PING_S, core.peers.ping)):
             world.later(world.rng.random() * interval_s, partial(self._repeat, interval_s, action))
 
@@ -375,8 +375,8 @@ class SimNode:
 
     def fatal(self, error: BaseException) -> NoReturn:
         """Handles a fatal error. It is expected after a disk fault or with a wrong directory, and a bug otherwise."""
-        is_refusal = isinstance(error, manifest.WrongDirectory) and self.own_directory is not None
-        if not is_refusal and not isinstance(error, Injected | Failed if self.disk.has_failed else ()):
+        is_admission_error = isinstance(error, manifest.WrongDirectory) and self.own_directory is not None
+        if not is_admission_error and not isinstance(error, Injected | Failed if self.disk.has_failed else ()):
             self.world.watch.node_failed(self, error)
         self.world.story.tell(self.name, "stops", str(error).replace(str(self.world.root), ""))
         raise Died
@@ -398,24 +398,24 @@ class SimNode:
     def leftovers(self) -> list[str]:
         """Describes the state that should have been released once nothing is in flight."""
         found = []
-        for proposer in self.core.proposers:
-            outcomes = proposer.outcomes
+        for handle in self.core.handles:
+            inflight = handle.inflight
             open_ones = {
-                "batched": proposer.batcher.callers,
-                "queued": outcomes.queue,
-                "forwarded": outcomes.forwards,
-                "proposed": outcomes.proposals,
-                "reads": proposer.reads,
+                "batched": handle.batcher.callers,
+                "queued": inflight.queue,
+                "forwarded": inflight.forwards,
+                "proposed": inflight.proposals,
+                "reads": handle.reads,
             }
-            found += [f"shard {proposer.shard}: {name}" for name, left in open_ones.items() if left]
-            if len(proposer.blocked):
-                found.append(f"shard {proposer.shard}: blocked clients")
-            if proposer.machine is not None and proposer.machine.wait_queues.of_key:
-                found.append(f"shard {proposer.shard}: waiters {proposer.machine.wait_queues.of_key}")
-            if proposer.reads.asked:
-                found.append(f"shard {proposer.shard}: forwarded reads")
-            if proposer.pending_bytes:
-                found.append(f"shard {proposer.shard}: pending_bytes {proposer.pending_bytes}")
+            found += [f"shard {handle.shard}: {name}" for name, left in open_ones.items() if left]
+            if len(handle.blocked):
+                found.append(f"shard {handle.shard}: blocked clients")
+            if handle.machine is not None and handle.machine.wait_queues.of_key:
+                found.append(f"shard {handle.shard}: waiters {handle.machine.wait_queues.of_key}")
+            if handle.reads.asked:
+                found.append(f"shard {handle.shard}: forwarded reads")
+            if handle.pending_bytes:
+                found.append(f"shard {handle.shard}: pending_bytes {handle.pending_bytes}")
         for replica in self.replicas.values():
             group = replica.group
             where = f"shard {replica.shard.id}"

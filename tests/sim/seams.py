@@ -24,7 +24,7 @@ from respkv.keyspace.collections import memory as memory_module
 from respkv.keyspace.collections import pages as pages_module
 from respkv.keyspace.system import LAYOUT, RECORDS_BUCKET, bucket_of
 from respkv.node import manifest as manifest_module
-from respkv.raft import chunking as raft_long_module
+from respkv.raft import chunking as chunking_module
 from respkv.raft import clock as clock_module
 from respkv.raft import group as group_module
 from respkv.raft import identity as identity_module
@@ -33,15 +33,15 @@ from respkv.raft import replication as sending_module
 from respkv.raft.log import ShardLog
 from respkv.server.dispatch import blocking as blocking_module
 from respkv.shard.pipeline import batcher as batches_module
-from respkv.shard.pipeline import leader as leading_module
+from respkv.shard.pipeline import leader as leader_module
 from respkv.shard.pipeline import reads as reads_module
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.pipeline.reads import Read, Reads
 from respkv.shard.protocol import entry as entry_module
-from respkv.shard.protocol import large_values as shard_long_module
+from respkv.shard.protocol import large_values as large_values_module
 from respkv.shard.replica import gc as cleanup_module
-from respkv.shard.replica import maintenance as upkeep_module
+from respkv.shard.replica import maintenance as maintenance_module
 from respkv.shard.replica import placement as placement_module
 from respkv.shard.replica import repair as repair_module
 from respkv.shard.replica import replica as replica_module
@@ -215,8 +215,8 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
             if world.seed > KNOWN_SEEDS and world.seed % 3 == 0:
                 self.db.pages.limit(PAGES_BYTES)
 
-        def stamp_ms(self) -> int:
-            now_ms = super().stamp_ms()
+        def next_timestamp_ms(self) -> int:
+            now_ms = super().next_timestamp_ms()
             world.watch.stamped(self, now_ms)
             return now_ms
 
@@ -290,7 +290,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         (journal_module, "ShardLog", SimLog),
         (timeofday_module, "BELIEVED_AFTER_S", BELIEVED_AFTER_S),
         (timeofday_module, "time", SimTime()),
-        (executor_module, "LONG_RUN_S", math.inf),  # it is measured in real time
+        (executor_module, "SLOW_RUN_S", math.inf),  # it is measured in real time
         (placement_module, "BUSY_PER_S", world.scenario.busy_per_s),
         (placement_module, "SAMPLE_EVERY_S", 0.3),
         (placement_module, "QUIET_S", world.return_after_s),
@@ -306,7 +306,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         (Script, "check", lambda self: None),
         (Script, "call", call),
         (cleanup_module, "asyncio", _Asyncio(world)),
-        (upkeep_module, "asyncio", _Asyncio(world)),
+        (maintenance_module, "asyncio", _Asyncio(world)),
         (blocking_module, "asyncio", _Asyncio(world)),
         (pages_module, "PAGE_ITEMS_MAX", world.scenario.page_items),
         (pages_module, "_JOINED_ITEMS", min(pages_module._JOINED_ITEMS, world.scenario.page_items // 2)),
@@ -325,16 +325,16 @@ def _large_value_limits(mib: int) -> list[tuple[Any, str, Any]]:
     if mib == Scenario.mib:
         return []
     return [
-        (raft_long_module, "PIECE_BYTES", mib),
+        (chunking_module, "PIECE_BYTES", mib),
         (group_module, "PIECE_BYTES", mib),
-        (raft_long_module, "APPEND_BYTES", 4 * mib),
-        (raft_long_module, "UNCOMMITTED_MAX", 16 * mib),
-        (shard_long_module, "LONG_BYTES", mib),
-        (batches_module, "LONG_BYTES", mib),
-        (machine_module, "LONG_READ_BYTES", 4 * mib),
+        (chunking_module, "APPEND_BYTES", 4 * mib),
+        (chunking_module, "UNCOMMITTED_MAX", 16 * mib),
+        (large_values_module, "LARGE_BYTES", mib),
+        (batches_module, "LARGE_BYTES", mib),
+        (machine_module, "LARGE_READ_BYTES", 4 * mib),
         (record_module, "SLICE_BYTES", 8 * mib),
         (record_module, "PART_BYTES", mib),
-        (leading_module, "LONG_BYTES", mib),
+        (leader_module, "LARGE_BYTES", mib),
         (entry_module, "REPLIES_BYTES_MAX", mib),
         (reading_module, "_PIECE_BYTES", mib),
     ]

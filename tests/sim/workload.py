@@ -8,7 +8,7 @@ from collections.abc import Callable
 from tests.sim.model import BLOCKING, NEXT
 from tests.sim.scenario import Scenario
 
-LONG_BYTES = 1100  # above this size a partial update is stored as a delta
+LARGE_BYTES = 1100  # above this size a partial update is stored as a delta
 _NAMES = tuple(b"%c" % letter for letter in b"abcdefghijklmnop")  # hash fields and sorted set members
 Value = Callable[[], bytes]
 Generator = Callable[[int, Value, random.Random], list[bytes]]
@@ -127,10 +127,10 @@ def _bits(number: int, value: Value, rng: random.Random) -> list[bytes]:
 
 def _long(number: int, value: Value, rng: random.Random) -> list[bytes]:
     """Returns a command on a large string that may expire. Each partial update adds a delta record."""
-    key, at, time = b"l%d" % number, rng.choice((0, 700, LONG_BYTES)), b"%d" % rng.choice((300, 5000))
+    key, at, time = b"l%d" % number, rng.choice((0, 700, LARGE_BYTES)), b"%d" % rng.choice((300, 5000))
     match rng.randrange(20):
         case 0 | 1 | 2:
-            return [b"SET", key, value().ljust(LONG_BYTES, b"."), *rng.choice(([], [b"PX", time]))]
+            return [b"SET", key, value().ljust(LARGE_BYTES, b"."), *rng.choice(([], [b"PX", time]))]
         case 3 | 4 | 5:
             return [b"SETRANGE", key, b"%d" % at, value()]
         case 6 | 7:

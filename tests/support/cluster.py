@@ -256,7 +256,7 @@ class TestCluster:
                 return False
         return True
 
-    def wait_home(self, timeout_s: float = START_S) -> None:
+    def wait_preferred_leaders(self, timeout_s: float = START_S) -> None:
         """Waits until each shard is led by its preferred replica. Before that, leadership can move at any moment."""
         preferred = {shard: self.nodes[shard % len(self.nodes)].name for shard in range(self.shard_count)}
         wait_until(lambda: self.leaders() == preferred, "the preferred replicas lead", timeout_s)

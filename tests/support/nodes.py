@@ -48,7 +48,7 @@ async def serving(*configs: Config) -> AsyncIterator[list[NodeCore]]:
     await asyncio.gather(*(node.start() for node in nodes))
     try:
         shards = nodes[0].topology.shards
-        await until(lambda: all(any(node.core.proposers[shard.id].leads for node in nodes) for shard in shards), 20)
+        await until(lambda: all(any(node.core.handles[shard.id].leads for node in nodes) for shard in shards), 20)
         groups = [replica.group for node in nodes for replica in node.core.replicas.values()]
         await until(lambda: all(group.applied == group.log.last_index > 1 for group in groups), 20)
         if nodes[0].config.appendfsync == "always":

@@ -50,11 +50,11 @@ class Leader:
 
     def run(self, *runs: Any, body: tuple[bytes, ...] = ()) -> Result:
         """Executes commands without applying their writes."""
-        return self.machine.run(self.machine.stamp_ms(), runs, [memoryview(part) for part in body])
+        return self.machine.run(self.machine.next_timestamp_ms(), runs, [memoryview(part) for part in body])
 
     def commit(self, result: Result) -> list[Any]:
         """Logs and applies the result of the last execution, and returns its replies."""
-        columns, now_ms = result.changes.batch.columns(), self.machine.stamp_ms()
+        columns, now_ms = result.changes.batch.columns(), self.machine.next_timestamp_ms()
         self.entries.append(encode_entry(now_ms, [], [written(columns)]))
         self.machine.apply(self.machine.applied + 1, 1, now_ms, columns, result)
         return result.replies
@@ -96,7 +96,7 @@ class Leader:
 
     def digest(self) -> Digest:
         """Returns the digest of the keys that are visible at the current time."""
-        self.machine.db.now_ms = self.machine.stamp_ms()
+        self.machine.db.now_ms = self.machine.next_timestamp_ms()
         slices = digest(self.machine.db)
         while True:
             try:

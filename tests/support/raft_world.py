@@ -1,4 +1,5 @@
-"""A deterministic single-threaded cluster: Raft groups, journals and proposers on a virtual clock, network and disk.
+"""A deterministic single-threaded cluster: Raft groups, journals and shard handles on a virtual clock, network and
+disk.
 
 Time advances only while the `World` runs, by popping the earliest event from a heap. A node's loop iteration matches a
 real node's: pump, send, flush the journal, and request a sync, which completes `sync_s` later. A crash can lose
@@ -42,7 +43,7 @@ from respkv.shard.state.wait_queues import WaitQueues
 from respkv.shard.state.watches import Watches
 from respkv.storage.batch import Columns
 from respkv.storage.cache import ReadCache
-from respkv.storage.record import STRING, LongRecord
+from respkv.storage.record import STRING, LargeRecord
 from respkv.storage.record import encode as encode_record
 from tests.sim.seams import SortedNodes
 from tests.sim.watch import Broken
@@ -89,7 +90,7 @@ class Recorder:
 
     get_plain = staticmethod(lambda slot, key: False)
     can_run = can_read = staticmethod(lambda args: True)
-    stamp_ms = staticmethod(wall_ms)
+    next_timestamp_ms = staticmethod(wall_ms)
 
     def __init__(self, history: list[tuple[int, int, bytes]]) -> None:
         self.db = SimpleNamespace()
@@ -111,13 +112,13 @@ class Recorder:
 
     def run(self, now_ms: int, runs: list[Any], body: Any = (), may_stop: Any = None, admit: Any = None) -> Any:
         values = values_of(runs, body)
-        written: list[tuple[bytes, bytes | LongRecord]] = []
+        written: list[tuple[bytes, bytes | LargeRecord]] = []
         replies = []
         for run in runs:
             if isinstance(run, Puts):
                 written += [(key, _record(key)) for key in run.keys]
             elif isinstance(run, LargePut):
-                written.append((run.key, LongRecord(run.key, next(values))))
+                written.append((run.key, LargeRecord(run.key, next(values))))
             else:
                 for args in run.commands:
                     if args[0] == REFUSED_OP:
@@ -143,7 +144,7 @@ class Recorder:
     def read(self, args: list[bytes]) -> Any:
         return len(self.ops)
 
-    def long_value(self, args: list[bytes]) -> None: ...
+    def large_value(self, args: list[bytes]) -> None: ...
 
     def apply_in_slices(
         self, index: int, term: int, now_ms: int, columns: Columns, body: list[memoryview], result: Any = None
@@ -171,7 +172,7 @@ def _written_by(args: list[bytes]) -> list[bytes]:
 class _Written:
     """A stub for `respkv.keyspace.db.Changes` and its batch."""
 
-    def __init__(self, records: list[tuple[bytes, bytes | LongRecord]]) -> None:
+    def __init__(self, records: list[tuple[bytes, bytes | LargeRecord]]) -> None:
         self.batch = self
         self.value_bytes = sum(len(record) for _, record in records)
         self._records = records
@@ -180,7 +181,7 @@ class _Written:
         columns, records = self.in_parts()
         return columns._replace(records=b"".join(map(bytes, records)))
 
-    def in_parts(self) -> tuple[Columns, list[bytes | LongRecord]]:
+    def in_parts(self) -> tuple[Columns, list[bytes | LargeRecord]]:
         keys, records = [key for key, _ in self._records], [record for _, record in self._records]
         return Columns([0] * len(keys), keys, list(map(len, records)), b"", [0] * len(keys)), records
 
@@ -239,8 +240,8 @@ class WorldNode:
         self.scheduled = False
         self.history = list(self.saved)
         self.synced = len(self.saved)
-        self.machine = Recorder(self.history if world.proposers else [])
-        self.proposer: ShardHandle | None = None
+        self.machine = Recorder(self.history if world.handles else [])
+        self.handle: ShardHandle | None = None
         self.paused_until = 0.0
         self.stands = False
         self.kept: list[Callable[[], None]] = []
@@ -257,7 +258,7 @@ class WorldNode:
             shard_log,
             applied,
             apply=self._apply,
-            apply_long=self._apply_long,
+            apply_chunked=self._apply_chunked,
             send=self.send,
             wake=self.wake,
             role_changed=self._role_changed,
@@ -266,8 +267,8 @@ class WorldNode:
             lease=world.lease,
         )
         self.group._SyncObj__otherNodes = SortedNodes(self.group._SyncObj__otherNodes)
-        if world.proposers:
-            self.proposer = ShardHandle(
+        if world.handles:
+            self.handle = ShardHandle(
                 Shard(0, (), tuple(world.names)),
                 self.name,
                 self.group,
@@ -276,7 +277,7 @@ class WorldNode:
                 wake=self.wake,
                 now=lambda: world.now,
             )
-            self.proposer.timeout_s = world.timeout_s
+            self.handle.timeout_s = world.timeout_s
         for other in world.names:
             node = world.nodes.get(other)
             if node is not None and node is not self and node.up and world.linked(self.name, other):
@@ -316,12 +317,12 @@ class WorldNode:
     def _apply(self, index: int, term: int, command: bytes) -> None:
         self.world.check_applied(self, index, term, command)
         self.history.append((index, term, command))
-        if self.proposer is not None:
-            self.proposer.applying.apply(index, term, command)
+        if self.handle is not None:
+            self.handle.applier.apply(index, term, command)
 
-    def _apply_long(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
-        assert self.proposer is not None
-        if not self.proposer.applying.apply_long(index, term, head, body):
+    def _apply_chunked(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
+        assert self.handle is not None
+        if not self.handle.applier.apply_chunked(index, term, head, body):
             return False
         command = self.group.log[index - self.group.log.base_index][0]
         self.world.check_applied(self, index, term, command)
@@ -344,8 +345,8 @@ class WorldNode:
     def receive(self, peer: str, message: Any) -> None:
         if message[0] <= SNAPSHOT_ACK:
             self.group.receive(peer, check(message))
-        elif self.proposer is not None:
-            self.proposer.receive(peer, message)
+        elif self.handle is not None:
+            self.handle.receive(peer, message)
         self.wake()
 
     def wake(self) -> None:
@@ -366,13 +367,13 @@ class WorldNode:
         if self._held(life, lambda: self._turn(life)):
             return
         self.scheduled = False
-        if self.proposer is not None:
-            self.proposer.pump()
+        if self.handle is not None:
+            self.handle.pump()
         else:
             self.group.pump()
         self.journal.flush()
-        if self.proposer is not None:
-            self.proposer.leading.apply_acknowledged()
+        if self.handle is not None:
+            self.handle.leader_role.apply_acknowledged()
 
     def _sync_wanted(self, descriptors: tuple[int, ...], sequence: int) -> None:
         life = self.life
@@ -392,8 +393,8 @@ class WorldNode:
         if self._held(life, lambda: self._tick(life)):
             return
         self.group.tick()
-        if self.proposer is not None:
-            self.proposer.tick()
+        if self.handle is not None:
+            self.handle.tick()
         self.world.after(TICK_S, lambda: self._tick(life))
 
     def trim(self) -> None:
@@ -413,11 +414,11 @@ class WorldNode:
         self.history[:] = other.history
         self.saved = list(self.history)
         self.synced = len(self.history)
-        self.machine = Recorder(self.history if self.world.proposers else [])
+        self.machine = Recorder(self.history if self.world.handles else [])
         index, term, _ = self.history[-1]
-        if self.proposer is not None:
-            self.proposer.use(self.machine)  # type: ignore[arg-type]
-            self.proposer.installed()
+        if self.handle is not None:
+            self.handle.use(self.machine)  # type: ignore[arg-type]
+            self.handle.installed()
         self.group.installed(index, term)
 
 
@@ -432,7 +433,7 @@ class World:
         seed: int = 0,
         timing: Timing | None = None,
         lease: bool = True,
-        proposers: bool = False,
+        handles: bool = False,
     ) -> None:
         self.root = root
         self.rng = random.Random(seed)
@@ -440,7 +441,7 @@ class World:
         self.now = 1000.0
         self.timing = timing or Timing()
         self.lease = lease
-        self.proposers = proposers
+        self.handles = handles
         self.timeout_s = 2.0
         self.latency = (0.0005, 0.003)
         self.sync_s = (0.0005, 0.004)
@@ -517,7 +518,9 @@ class World:
             return
         payload = encode(message)
         rng = self.rng
-        unreliable = message[0] <= SNAPSHOT_ACK  # harsher than a real link: Raft must tolerate this, proposers need not
+        unreliable = (
+            message[0] <= SNAPSHOT_ACK
+        )  # harsher than a real link: Raft must tolerate this, shard handles need not
         for _ in range(1 + (unreliable and rng.random() < self.duplicate)):
             if unreliable and rng.random() < self.drop:
                 continue
@@ -566,8 +569,8 @@ class World:
         self._link_numbers[frozenset((one, other))] += 1  # drops the messages in flight
         for node, peer in ((self.nodes[one], other), (self.nodes[other], one)):
             if node.up:
-                if node.proposer is not None:
-                    node.proposer.link_lost(peer)
+                if node.handle is not None:
+                    node.handle.link_lost(peer)
                 node.group.disconnected(peer)
 
     def relink(self, one: str, other: str) -> None:
@@ -658,25 +661,25 @@ def writes(
 ) -> Client:
     """Submits one write per id through `node`. With `behind`, the writes follow that caller's on its connection."""
     client = Client(node.name, ids, behind)
-    proposer = node.proposer
-    assert proposer is not None
+    handle = node.handle
+    assert handle is not None
     if plain:
-        proposer.batcher.join(client)
+        handle.batcher.join(client)
         for key in ids:
-            proposer.batcher.put(0, key, b"v")
+            handle.batcher.put(0, key, b"v")
     else:
         for token, name in enumerate(ids):
-            proposer.write(client, token, [b"ADD", name])
+            handle.write(client, token, [b"ADD", name])
     return client
 
 
 def reads(node: WorldNode, count: int = 1) -> Client:
     """Submits `count` reads through `node`. Each returns the number of writes applied so far."""
     client = Client(node.name, [b"read"] * count)
-    assert node.proposer is not None
+    assert node.handle is not None
     client.pending += 1
     for token in range(count):
-        node.proposer.read(client, token, [b"READ"])
+        node.handle.read(client, token, [b"READ"])
     client.pending -= 1
     if client.pending == 0:
         client.done()

@@ -1,4 +1,4 @@
-"""Helpers for the Raft group and proposer tests that create and inspect `raft_world` clusters."""
+"""Helpers for the Raft group and shard handle tests that create and inspect `raft_world` clusters."""
 
 from __future__ import annotations
 
@@ -53,12 +53,12 @@ def outcome(client: Client, token: int = 0) -> str:
 def idle(world: World) -> None:
     """Asserts that no node has a read or write in flight."""
     for node in world.nodes.values():
-        proposer = node.proposer
-        assert proposer is not None
-        assert proposer.pending_bytes == 0
-        outcomes = proposer.outcomes
-        open_writes = (proposer.batcher.callers, outcomes.queue, outcomes.forwards, outcomes.proposals)
-        open_reads = (proposer.reads, proposer.reads.asked)
+        handle = node.handle
+        assert handle is not None
+        assert handle.pending_bytes == 0
+        inflight = handle.inflight
+        open_writes = (handle.batcher.callers, inflight.queue, inflight.forwards, inflight.proposals)
+        open_reads = (handle.reads, handle.reads.asked)
         assert not any(open_writes)
         assert not any(open_reads)
 

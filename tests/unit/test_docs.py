@@ -56,7 +56,7 @@ def multi_key_lists() -> Iterator[str]:
         ("Each shard executes its part of these independently: FLUSHALL, KEYS, SCAN,", True),
         ("These need their keys in one slot, as in Redis Cluster:", False),
     ):
-        yield listed((shown(spec.name) for spec in multi_key if (spec.spread is not None) == fans_out), begin) + "\n"
+        yield listed((shown(spec.name) for spec in multi_key if (spec.fan_out is not None) == fans_out), begin) + "\n"
 
 
 def shown(name: str) -> str:

@@ -81,8 +81,8 @@ def differences(
 def _exist(server: Pipeline, names: list[bytes]) -> Iterator[tuple[bytes, bool]]:
     """Yields each key with whether the server has it. A redirected key counts as missing."""
     for name, reply in zip(names, server.ask([("EXISTS", name) for name in names]), strict=True):
-        is_elsewhere = isinstance(reply, hiredis.ReplyError) and str(reply).startswith(("MOVED ", "ASK "))
-        yield name, not is_elsewhere and bool(checked(reply))
+        is_redirect = isinstance(reply, hiredis.ReplyError) and str(reply).startswith(("MOVED ", "ASK "))
+        yield name, not is_redirect and bool(checked(reply))
 
 
 def _batches(server: Pipeline, names: list[bytes]) -> Iterator[tuple[list[bytes], bool]]:

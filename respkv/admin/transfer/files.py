@@ -86,7 +86,7 @@ def check(data: bytes | mmap, on_progress: Callable[[int], None] = lambda _end: 
 def read(data: bytes | mmap, first: Position = Position()) -> Iterator[Key | Library]:  # noqa: B008 - it never changes
     """Yields the file's keys and libraries in order, starting at `first`. Raises FileError."""
     version = version_of(data)
-    source = Reader(data, first.at, len(data), version=version, room_bytes=_ANY_SIZE)
+    source = Reader(data, first.at, len(data), version=version, available_bytes=_ANY_SIZE)
     position, expire_ms, name = first, 0, b""
     try:
         while True:
@@ -121,7 +121,7 @@ def stream_database(snapshot: IO[bytes]) -> int:
     """The database in which the replication stream continues after this snapshot. A replica passes on its master's
     stream unchanged, so that stream does not begin with SELECT."""
     with suppress(rdb.BadFormat, ValueError), mmap(snapshot.fileno(), 0, access=ACCESS_READ) as data:
-        source = Reader(data, HEAD_BYTES, len(data), version=version_of(data), room_bytes=_ANY_SIZE)
+        source = Reader(data, HEAD_BYTES, len(data), version=version_of(data), available_bytes=_ANY_SIZE)
         while source.take(1)[0] == _AUX:
             name, value = source.string(), source.string()
             if name == b"repl-stream-db":

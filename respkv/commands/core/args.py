@@ -38,19 +38,19 @@ def integer(text: bytes) -> int:
     raise errors.not_integer()
 
 
-def integer_else(text: bytes, refusal: str) -> int:
-    """Parses an integer like `integer`, but raises RespError with the command's own `refusal`."""
+def integer_else(text: bytes, error_text: str) -> int:
+    """Parses an integer like `integer`, but raises RespError with the command's own `error_text`."""
     try:
         return integer(text)
     except RespError:
-        raise errors.generic(refusal) from None
+        raise errors.generic(error_text) from None
 
 
-def at_least(minimum: int, text: bytes, refusal: str) -> int:
-    """Parses an integer that is at least `minimum`. Raises RespError with `refusal` for anything else."""
-    value = integer_else(text, refusal)
+def at_least(minimum: int, text: bytes, error_text: str) -> int:
+    """Parses an integer that is at least `minimum`. Raises RespError with `error_text` for anything else."""
+    value = integer_else(text, error_text)
     if value < minimum:
-        raise errors.generic(refusal)
+        raise errors.generic(error_text)
     return value
 
 

@@ -120,7 +120,7 @@ class Spec:
         arity: the number of arguments, including the name. `-n` means at least n.
         first, last, step: the key positions. A negative `last` counts from the end; `first` 0 means no fixed keys.
         keys_of: locates keys that are not at fixed positions. It returns none if the declared key count is wrong.
-        spread: the fan-out strategy of the standalone view. If None, all keys must be in one slot.
+        fan_out: the fan-out strategy of the standalone view. If None, all keys must be in one slot.
         categories: the ACL categories, without `@`.
         syntax: the arguments, in the notation of `respkv.commands.core.syntax`.
         history: the changes to the command, as (version, text) pairs.
@@ -144,7 +144,7 @@ class Spec:
     categories: frozenset[str]
     tips: tuple[str, ...]
     keys_of: Callable[[Sequence[bytes]], list[bytes]] | None
-    spread: FanOut | None
+    fan_out: FanOut | None
     is_write: bool
     is_readonly: bool
     growth: Growth
@@ -182,7 +182,7 @@ def command(
     categories: str = "",
     group_category: bool = True,
     tips: str = "",
-    spread: FanOut | None = None,
+    fan_out: FanOut | None = None,
     syntax: str = "",
     history: tuple[str, ...] = (),
     deprecated: str = "",
@@ -231,7 +231,7 @@ def command(
             categories=_categories(group if group_category else "", words, categories),
             tips=tuple(tips.split()),
             keys_of=keys_of,
-            spread=spread,
+            fan_out=fan_out,
             is_write="write" in words or (is_about_scripts and not words & {"readonly", "allow_busy"}),
             is_readonly="readonly" in words or (is_about_scripts and "allow_busy" in words),
             growth=Growth.REWRITES if rewrites else _growth(words, key_specs),

@@ -174,7 +174,7 @@ def _look_up(db: Db, pattern: bytes, elements: Sequence[bytes], meter: Meter) ->
 def _value(db: Db, key: bytes, field: bytes) -> bytes | None:
     if len(key) > KEY_BYTES_MAX or key.startswith(RESERVED):  # clients cannot create such a key
         return None
-    db.require_certainty(key)
+    db.check_expiry_applied(key)
     if not field:
         return db.strings([key])[0]
     value = db.any_collection(key)

@@ -106,7 +106,7 @@ def move(db: Db, args: list[bytes], ctx: Context) -> Reply:
     since="4.0.0",
     categories="keyspace dangerous",
     summary="Swap two small databases",
-    spread=FLUSH,
+    fan_out=FLUSH,
     complexity="O(N) for N keys in both",
     syntax="index1:integer index2:integer",
     rewrites=True,

@@ -415,7 +415,7 @@ _FEW_KEYS: Final = 128
     summary="Read several strings",
     tips="request_policy:multi_shard",
     complexity="O(N) for N keys",
-    spread=MGET,
+    fan_out=MGET,
     syntax="key...",
 )
 def mget(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -445,7 +445,7 @@ def _set_all(db: Db, keys: list[bytes], values: list[bytes]) -> None:
     summary="Set several strings",
     tips="request_policy:multi_shard response_policy:all_succeeded",
     complexity="O(N) for N keys",
-    spread=MSET,
+    fan_out=MSET,
     syntax="(key_value: key value)...",
 )
 def mset(db: Db, args: list[bytes], ctx: Context) -> Reply:

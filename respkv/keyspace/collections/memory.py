@@ -89,7 +89,7 @@ class Pages:
     def limit(self, memory_bytes: int) -> None:
         """Sets the size limit. Any excess is evicted incrementally by `free`."""
         self._memory_bytes = memory_bytes
-        self._make_room(0)
+        self._evict_for(0)
 
     def free(self, memory_bytes: int) -> bool:
         """Frees about `memory_bytes` of discarded pages and of pages above the size limit. Returns whether more remains
@@ -138,7 +138,7 @@ class Pages:
             return page
         return self._take(key)
 
-    def _make_room(self, new_bytes: int) -> None:
+    def _evict_for(self, new_bytes: int) -> None:
         """Evicts pages if the cache is over its limit after `new_bytes` were added. During a write transaction,
         eviction is deferred."""
         self._new_bytes += new_bytes
@@ -215,7 +215,7 @@ class Pages:
         root = _root_class(record_type).load(record_type, key, records)
         root.stamp = stamp
         self._insert(key, root)
-        self._make_room(root.counted_bytes)
+        self._evict_for(root.counted_bytes)
         return root
 
     def holds(self, key: bytes) -> bool:
@@ -256,7 +256,7 @@ class Pages:
                 child.counted_bytes = 0
             root.parts[number] = child
             self._account(root, child)
-            self._make_room(child.counted_bytes)
+            self._evict_for(child.counted_bytes)
         if type(child) is Part and not child.in_use:
             self._unpack(child)
         return child
@@ -294,7 +294,7 @@ class Pages:
     def begin(self) -> None:
         """Starts a write transaction, and discards the changes of an earlier one that was not applied."""
         self.forget()
-        self._make_room(0)
+        self._evict_for(0)
         self._in_transaction = True
 
     def open(self, key: bytes, root: Page) -> None:
@@ -463,7 +463,7 @@ class Pages:
         """Moves the items of an underfull child into its left sibling, if that is cached and has room. Returns whether
         it did."""
         before = root.parts.get(node.numbers[at - 1]) if at else None
-        if before is None or not before.has_room(child):
+        if before is None or not before.has_capacity(child):
             return False
         if isinstance(child, Node):
             child.bounds[0] = node.bounds[at]  # lower than the child's own bound if its first page was removed

@@ -197,12 +197,12 @@ class Page(_PageState, gc=False, eq=False):
         """Whether the page has so few items that its left sibling should `absorb` them."""
         return len(self) < _JOINED_ITEMS
 
-    def has_room(self, other: Page) -> bool:
+    def has_capacity(self, other: Page) -> bool:
         """Whether the page would be at most half full after absorbing `other`."""
         if len(self) + len(other) > PAGE_ITEMS_MAX // 2:
             return False
-        room_bytes = PAGE_BYTES_MAX // 2 - self.base_bytes - self.delta_bytes
-        return room_bytes > 0 and len(other.image()) <= room_bytes
+        available_bytes = PAGE_BYTES_MAX // 2 - self.base_bytes - self.delta_bytes
+        return available_bytes > 0 and len(other.image()) <= available_bytes
 
     @property
     def has_too_many_bytes(self) -> bool:

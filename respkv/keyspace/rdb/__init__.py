@@ -69,7 +69,9 @@ def _without_footer(
     version, checksum = _FOOTER.unpack_from(payload, end)
     if version not in _VERSIONS or crc64(memoryview(payload)[:-8]) != checksum:
         raise BadChecksum
-    return Reader(payload, 0, end, version=version, room_bytes=value_bytes_max, room_items=items_max, check=check)
+    return Reader(
+        payload, 0, end, version=version, available_bytes=value_bytes_max, available_items=items_max, check=check
+    )
 
 
 def dump_libraries(codes: Iterable[bytes]) -> bytes:

@@ -50,15 +50,15 @@ def unpack(source: Reader, parse: Parse) -> list[bytes]:
 
 
 def reserve(source: Reader, parse: Parse) -> Callable[[], list[bytes]]:
-    """Reads a string that holds a compact encoding, charges its elements to `source.room_items`, and returns a function
-    that parses it.
+    """Reads a string that holds a compact encoding, charges its elements to `source.available_items`, and returns a
+    function that parses it.
 
     Parsing is slow, so a value of many strings reserves all of them first. Raises `TooLarge`.
     """
     data = source.string()
     count = _count_max(parse, data)
-    source.room_items -= count
-    if source.room_items < 0:
+    source.available_items -= count
+    if source.available_items < 0:
         raise TooLarge
 
     def elements() -> list[bytes]:

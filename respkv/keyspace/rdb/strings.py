@@ -86,8 +86,8 @@ class Reader:
 
     Attributes:
         version: the RDB version of the data.
-        room_bytes: the remaining budget for decoded strings, so that a small compressed input cannot exhaust memory.
-        room_items: the remaining budget for the elements of listpacks and the other compact encodings.
+        available_bytes: the remaining budget for decoded strings, so that a small compressed input cannot exhaust
+        memory. available_items: the remaining budget for the elements of listpacks and the other compact encodings.
         check: called before each compact encoding is parsed, so that a slow command can be suspended.
     """
 
@@ -98,14 +98,14 @@ class Reader:
         end: int,
         *,
         version: int,
-        room_bytes: int,
-        room_items: int = UNLIMITED,
+        available_bytes: int,
+        available_items: int = UNLIMITED,
         check: Check = never_suspend,
     ) -> None:
         self.at = at
         self.version = version
-        self.room_bytes = room_bytes
-        self.room_items = room_items
+        self.available_bytes = available_bytes
+        self.available_items = available_items
         self.check = check
         self._data = data
         self._end = end
@@ -173,9 +173,9 @@ class Reader:
             self.skip(length)
 
     def spend(self, count: int) -> None:
-        """Charges `count` bytes of the decoded value to `room_bytes`."""
-        self.room_bytes -= count
-        if self.room_bytes < 0:
+        """Charges `count` bytes of the decoded value to `available_bytes`."""
+        self.available_bytes -= count
+        if self.available_bytes < 0:
             raise TooLarge
 
 

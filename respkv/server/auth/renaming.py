@@ -14,7 +14,7 @@ from typing import Final
 from respkv import errors
 from respkv.commands.core.table import COMMANDS, Spec, all_specs, find
 from respkv.config import ConfigError
-from respkv.config.typed import bare
+from respkv.config.typed import unquote
 
 Renamed = Mapping[bytes, bytes]
 """Maps a lower-case name to the original command name, or to an empty name if it cannot be called."""
@@ -29,7 +29,7 @@ def renamed(lines: Iterable[str]) -> dict[bytes, bytes]:
     removed: dict[bytes, bytes] = {}
     aliases: dict[bytes, bytes] = {}
     for line in lines:
-        words = [bare(word) for word in line.split()]
+        words = [unquote(word) for word in line.split()]
         if len(words) != 2 or _QUOTE.search("".join(words)):
             raise ConfigError(_OPTION, f'must be a command and its new name (or ""), not {line!r}')
         old, new = (word.encode("utf-8", "surrogateescape").lower() for word in words)

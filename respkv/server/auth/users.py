@@ -81,11 +81,11 @@ class SharedUsers:
     """Keeps this node's users in sync with the cluster. `replica` is its replica of shard 0, if it has one."""
 
     def __init__(
-        self, access: Access, proposer: ShardHandle, replica: Replica | None, peers: Peers, file: Path, worker: Worker,
+        self, access: Access, handle: ShardHandle, replica: Replica | None, peers: Peers, file: Path, worker: Worker,
         disk: Disk,
     ) -> None:  # fmt: skip
         self._access = access
-        self._proposer = proposer
+        self._handle = handle
         self._replica = replica
         self._peers = peers
         self._file = file
@@ -150,7 +150,7 @@ class SharedUsers:
     async def _change(self, edit: Edit, answer: Callable[[Reply], None]) -> None:
         reply: Reply = errors.generic("internal error")
         try:
-            async with asyncio.timeout(self._proposer.timeout_s * 2):  # the proposal times out within half of this
+            async with asyncio.timeout(self._handle.timeout_s * 2):  # the proposal times out within half of this
                 reply = await self._try_change(edit)
         except RespError as error:
             reply = error.with_traceback(None)
@@ -171,9 +171,9 @@ class SharedUsers:
             changed, reply = edit(users)
             if changed is users:
                 return reply
-            refusal = self._proposer.refusal
-            if refusal is not None and refusal.least <= Growth.FEW_BYTES:  # the record is small
-                raise RespError(refusal.error.text)
+            restriction = self._handle.restriction
+            if restriction is not None and restriction.least <= Growth.FEW_BYTES:  # the record is small
+                raise RespError(restriction.error.text)
             known = access.record.version if lost is None else lost
             record = SystemRecord(access.record.version + 1, access.record_of(changed))
             outcome = await self._propose(system_op(USERS, known, record))
@@ -191,7 +191,7 @@ class SharedUsers:
     async def _propose(self, args: list[bytes]) -> Reply:
         """Proposes one compare-and-swap of the record, and returns the shard's reply."""
         proposal = InternalBatch(sum(map(len, args)))
-        self._proposer.write(proposal, 0, args)
+        self._handle.write(proposal, 0, args)
         await proposal.completed
         return proposal.replies[0]
 

@@ -31,7 +31,7 @@ class PipelineBatch(QueuedReplies):
         self.expected_bytes = 0
         self._written = 0  # how many replies `_write_ready` has written and cleared
         self.size = size
-        self.proposers = []
+        self.handles = []
         self.connection = connection
         self.protocol = connection.session.protocol
         self.is_muted = connection.session.reply_mode != REPLY_ON
@@ -153,7 +153,7 @@ class CrossClientBatch(QueuedReplies):
             is_next = len(queue) == 1 and not (connection.flow.reasons or connection.closing or connection.half_closed)
             if is_next and type(reply) is bytes:
                 queue.clear()
-                writer.posted.append((connection, reply))
+                writer.queued.append((connection, reply))
             else:
                 writer.schedule_flush(connection)
 

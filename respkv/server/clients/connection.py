@@ -173,7 +173,7 @@ class Connection(asyncio.Protocol):
         """Keeps the connection open until a client that has closed its side has received its replies."""
         if self.chunk:
             self.executor.run_arrived()
-            self.writer.send_posted()
+            self.writer.send_queued()
         if self.blocked is not None:  # the client is probably gone and must not be given an element
             return False
         self.half_closed = bool(self.reply_queue or self.flow.backlog)
@@ -324,7 +324,7 @@ class Connection(asyncio.Protocol):
         self.batchable = False
         self.flow.backlog.clear()
 
-    def close_when_answered(self) -> None:
+    def close_when_drained(self) -> None:
         """Stops executing commands and closes the connection as soon as no reply is outstanding."""
         self.close_after_replies()
         if not self.reply_queue:
@@ -374,7 +374,7 @@ class Connection(asyncio.Protocol):
         can_half_close = transport is not None and transport.can_write_eof()  # false with TLS
         if can_half_close:
             platform.cork(self.socket)
-        self.writer.send_posted()
+        self.writer.send_queued()
         if transport is not None:
             if can_half_close and not transport.get_write_buffer_size():
                 hang_up(self.socket, socket.SHUT_WR)  # the transport would do this one loop iteration later

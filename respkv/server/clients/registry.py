@@ -99,9 +99,9 @@ class ClientRegistry(Mapping[int, Connection]):
 
     def buffers(self, connections: Iterable[Connection] | None = None) -> list[Buffers]:
         """Returns the buffer sizes of the given connections in their order, by default of all connections."""
-        posted = self._writer.posted_bytes()
+        queued = self._writer.queued_bytes()
         return [
-            measure(connection, posted[connection] + self._message_bytes(connection))
+            measure(connection, queued[connection] + self._message_bytes(connection))
             for connection in (self.values() if connections is None else connections)
         ]
 

@@ -35,12 +35,12 @@ class ReplyWriter:
     """Collects the replies of one loop iteration and writes them. `wake` schedules an iteration.
 
     Attributes:
-        posted: the data to write, in order. Whoever appends to it directly must ensure that an iteration follows.
+        queued: the data to write, in order. Whoever appends to it directly must ensure that an iteration follows.
         output_bytes_max: the hard limit of `client-output-buffer-limit normal`; 0 means no limit.
     """
 
     def __init__(self, stats: WriteCounter, wake: Callable[[], None]) -> None:
-        self.posted: list[tuple[Recipient, bytes]] = []
+        self.queued: list[tuple[Recipient, bytes]] = []
         self.output_bytes_max = 0
         self.wake = wake
         self._stats = stats
@@ -48,14 +48,14 @@ class ReplyWriter:
 
     def post(self, connection: Recipient, data: bytes) -> None:
         """Schedules `data` to be written in this loop iteration."""
-        if not self.posted:
+        if not self.queued:
             self.wake()
-        self.posted.append((connection, data))
+        self.queued.append((connection, data))
 
-    def posted_bytes(self) -> Counter[Recipient]:
+    def queued_bytes(self) -> Counter[Recipient]:
         """Returns the number of bytes that are posted for each connection."""
         found: Counter[Recipient] = Counter()
-        for connection, data in self.posted:
+        for connection, data in self.queued:
             found[connection] += len(data)
         return found
 
@@ -75,15 +75,15 @@ class ReplyWriter:
     def prioritize(self, first: Iterable[Recipient]) -> None:
         """Merges the posted data into one write per connection and moves the connections in `first` to the front."""
         parts: dict[Recipient, list[bytes]] = {connection: [] for connection in first}
-        for connection, data in self.posted:
+        for connection, data in self.queued:
             parts.setdefault(connection, []).append(data)
-        self.posted = [(connection, b"".join(chunks)) for connection, chunks in parts.items() if chunks]
+        self.queued = [(connection, b"".join(chunks)) for connection, chunks in parts.items() if chunks]
 
-    def send_posted(self) -> None:
+    def send_queued(self) -> None:
         """Writes all posted data."""
-        posted, self.posted = self.posted, []
-        self._stats.writes += len(posted)
-        for connection, data in posted:
+        queued, self.queued = self.queued, []
+        self._stats.writes += len(queued)
+        for connection, data in queued:
             transport, sent = connection.transport, 0
             if transport is None:
                 continue
@@ -102,7 +102,7 @@ class ReplyWriter:
 
     def send_chunks(self, connection: Recipient, chunks: list[bytes]) -> None:
         """Writes a large reply immediately, after everything that is posted."""
-        self.send_posted()
+        self.send_queued()
         self._stats.writes += len(chunks)
         for chunk in chunks:
             connection.send(chunk)

@@ -314,7 +314,7 @@ def acl_log(call: Call) -> Reply:
             denials.clear()
             return OK
         count = integer(call.args[2])
-    return list(denials.tell(count, time.time()))
+    return list(denials.report(count, time.time()))
 
 
 declare_help(

@@ -50,13 +50,13 @@ def backup_begin(call: Call) -> Reply | Later:
     replica = call.server.replica(integer(call.args[2]))
     if not replica.group.leader:
         raise _not_leader(replica)
-    term, proposer, barrier = replica.group.term, replica.proposer, InternalBatch()
+    term, handle, barrier = replica.group.term, replica.handle, InternalBatch()
     answer = call.later_exclusive()
 
     def begin(_future: object) -> None:
         try:
-            if isinstance(refusal := barrier.replies[0], RespError):
-                answer(refusal)
+            if isinstance(failure := barrier.replies[0], RespError):
+                answer(failure)
             elif not replica.group.leader or replica.group.term != term:  # another leader has answered the read
                 answer(_not_leader(replica))
             else:
@@ -66,7 +66,7 @@ def backup_begin(call: Call) -> Reply | Later:
 
     # Once a linearizable read has been answered here, the data files hold every write acknowledged before it.
     barrier.completed.add_done_callback(begin)
-    submit = proposer.write if has_writes_in_flight(call.connection, call.batch, proposer) else proposer.read
+    submit = handle.write if has_writes_in_flight(call.connection, call.batch, handle) else handle.read
     submit(barrier, 0, [b"DBSIZE"])
     return LATER
 

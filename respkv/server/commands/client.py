@@ -163,7 +163,7 @@ def client_info(call: Call) -> Reply:
     ),
 )
 def client_list(call: Call) -> Reply:
-    id_of = partial(integer_else, refusal="Invalid client ID")
+    id_of = partial(integer_else, error_text="Invalid client ID")
     return _listing(call, chosen(call, call.args[2:], skip_me=False, id_of=id_of))
 
 
@@ -221,7 +221,7 @@ def client_kill(call: Call) -> Reply:
                 _kill(call, connection)
                 return OK
         raise errors.no_such_client()
-    id_of = partial(at_least, 1, refusal="client-id should be greater than 0")
+    id_of = partial(at_least, 1, error_text="client-id should be greater than 0")
     connections = chosen(call, call.args[2:], skip_me=True, id_of=id_of)
     for connection in connections:
         _kill(call, connection)
@@ -278,10 +278,10 @@ def client_unpause(call: Call) -> Reply | Later:
 
 
 def _pause_peers(call: Call, milliseconds: int, *, everything: bool) -> Reply | Later:
-    if call.session.cluster_view or call.server.messaging.alone:
+    if call.session.cluster_view or call.server.messaging.has_no_peers:
         return OK
     answer = call.later()
-    call.server.pause.tell(milliseconds, everything=everything, done=lambda _: answer(OK))
+    call.server.pause.broadcast(milliseconds, everything=everything, done=lambda _: answer(OK))
     return LATER
 
 

@@ -87,8 +87,8 @@ def flags_of(router: SlotRouter, connection: Connection) -> str:
 def _is_dirty(router: SlotRouter, connection: Connection) -> bool:
     """Returns whether a watched key has changed in a local replica. Keys without a local replica are not checked."""
     for key, watched in connection.session.watched.items():
-        proposer = router.proposer_of(client_key(key)[1])
-        machine = proposer.machine
-        if machine is not None and not machine.is_as_watched(watched, vouch=proposer.leads):
+        handle = router.handle_of(client_key(key)[1])
+        machine = handle.machine
+        if machine is not None and not machine.is_as_watched(watched, vouch=handle.leads):
             return True
     return False

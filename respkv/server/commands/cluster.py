@@ -129,7 +129,7 @@ def _health(server: CommandContext, shard: Shard, name: str) -> bytes:
     """Returns `fail` for an unreachable node, `loading` if its replica is recovering lost data, else `online`."""
     if not server.router.is_reachable(name):
         return b"fail"
-    group = server.proposers[shard.id].group
+    group = server.handles[shard.id].group
     if group is None:  # only nodes with a replica know the state of the other replicas
         return ONLINE
     is_voter = group.votes if name == server.node else name not in group.learners
@@ -138,7 +138,7 @@ def _health(server: CommandContext, shard: Shard, name: str) -> bytes:
 
 def _offset(server: CommandContext, shard: Shard, name: str) -> int:
     """Returns the Raft index that this node has applied or another node has acknowledged, or 0 if it is unknown."""
-    group = server.proposers[shard.id].group
+    group = server.handles[shard.id].group
     if group is None:
         return 0
     if name == server.node:

@@ -69,7 +69,7 @@ def cluster_getkeysinslot(call: Call) -> Reply:
 
 def _keys_in_slot(call: Call, slot: int) -> list[bytes]:
     """Returns a slot's live keys in the client's database from the local replica, or none if there is no replica."""
-    machine = call.server.router.proposer_of_slot[slot].machine
+    machine = call.server.router.handle_of_slot[slot].machine
     return [] if machine is None else _keys(call, machine).in_slot(slot)
 
 
@@ -98,10 +98,10 @@ def _parse_order(words: Sequence[bytes]) -> _Order:
         if name in found:
             raise errors.generic("Multiple filters of the same type are disallowed.")
         if option == b"LIMIT":
-            refusal = f"Limit has to lie in between 1 and {SLOTS} (maximum number of slots)."
-            limit = at_least(1, next(rest, b""), refusal)
+            error_text = f"Limit has to lie in between 1 and {SLOTS} (maximum number of slots)."
+            limit = at_least(1, next(rest, b""), error_text)
             if limit > SLOTS:
-                raise errors.generic(refusal)
+                raise errors.generic(error_text)
             found[name] = limit
         elif option in (b"ASC", b"DESC"):
             found[name] = option == b"DESC"
@@ -112,10 +112,10 @@ def _parse_order(words: Sequence[bytes]) -> _Order:
 
 def _parse_slot(text: bytes) -> int:
     """Parses a slot number. Raises RespError if it is out of range."""
-    refusal = "Invalid or out of range slot"
-    slot = at_least(0, text, refusal)
+    error_text = "Invalid or out of range slot"
+    slot = at_least(0, text, error_text)
     if slot >= SLOTS:
-        raise errors.generic(refusal)
+        raise errors.generic(error_text)
     return slot
 
 
@@ -155,12 +155,12 @@ def _slot_entry(slot: int, count: int) -> Reply:
 def _counts(call: Call) -> dict[int, int]:
     """Returns the number of keys in each slot for which this node is the master."""
     server, found = call.server, {}
-    for proposer in server.proposers:
+    for handle in server.handles:
         if (
-            proposer.machine is not None
-            and server.router.owner(server.router.topology.shards[proposer.shard]) == server.node
+            handle.machine is not None
+            and server.router.owner(server.router.topology.shards[handle.shard]) == server.node
         ):
-            counts = _keys(call, proposer.machine).by_slot()
-            for first, last in server.router.topology.ranges(proposer.shard):
+            counts = _keys(call, handle.machine).by_slot()
+            for first, last in server.router.topology.ranges(handle.shard):
                 found.update({slot: counts[slot] for slot in range(first, last + 1)})
     return dict(sorted(found.items()))

@@ -123,7 +123,7 @@ def _sleep(call: Call) -> Reply:
 def _set_active_expire(call: Call) -> Reply:
     active = call.args[2] != b"0"
     for replica in call.server.replicas:
-        replica.proposer.expires_actively = active
+        replica.handle.expires_actively = active
     return OK
 
 
@@ -172,7 +172,7 @@ async def _create_keys(call: Call, count: int, prefix: bytes, value_bytes: int) 
             if value_bytes:
                 value = value[:value_bytes].ljust(value_bytes, b"\0")
             command = sent_by(call.session.database, b"", [b"SETNX", key, value])
-            call.server.router.proposer_of(key).write(batch, number, command)
+            call.server.router.handle_of(key).write(batch, number, command)
         await batch.completed
         for reply in batch.replies.values():
             if isinstance(reply, RespError):
@@ -263,7 +263,7 @@ def _locate_keys(call: Call, keys: list[bytes]) -> list[tuple[bytes, Machine]]:
     check_keys(keys)
     found = []
     for key in keys:
-        machine = call.server.router.proposer_of(key).machine
+        machine = call.server.router.handle_of(key).machine
         if machine is None:
             raise RespError(f"ERR this node holds no replica of the shard of this key (slot {slot_of(key)})")
         set_clock(machine)

@@ -3,7 +3,7 @@
 All values are local to this node. `keyspace` counts the keys of the shards that the node has a replica of. That is the
 whole keyspace only if every node has every shard; DBSIZE always covers the cluster. In the cluster view, a node that
 leads shards counts only those, so that the counts of all masters add up. The fields are defined in
-`respkv.server.metrics.info` and `respkv.server.metrics.info_own`.
+`respkv.server.metrics.info` and `respkv.server.metrics.info_respkv`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from respkv.commands.core.table import command
 from respkv.reply import Reply, Verbatim
 from respkv.server.dispatch.call import Call
 from respkv.server.metrics import info as sections
-from respkv.server.metrics import info_own as sections_own
+from respkv.server.metrics import info_respkv as sections_respkv
 
 Fields = dict[str, Any]
 
@@ -33,8 +33,8 @@ SECTIONS: dict[str, Callable[[Call], Fields]] = {
     "latencystats": lambda call: sections.latencystats(call.server),
     "cluster": lambda call: {"cluster_enabled": int(call.session.cluster_view)},
     "keyspace": lambda call: sections.keyspace(call.server, cluster_view=call.session.cluster_view),
-    "raft": lambda call: sections_own.raft(call.server),
-    "respkv": lambda call: sections_own.respkv(call.server),
+    "raft": lambda call: sections_respkv.raft(call.server),
+    "respkv": lambda call: sections_respkv.respkv(call.server),
 }
 _ONLY_WITH_ALL = frozenset(("commandstats", "latencystats"))
 

@@ -195,10 +195,10 @@ def publish(call: Call) -> Reply | Later:
     messaging = call.server.messaging
     local = call.server.channels.deliver(channel, message, sharded=sharded)
     messages, protocol = _own_messages(call), call.session.protocol
-    if messaging.alone:
+    if messaging.has_no_peers:
         return Encoded(messages + encode(local, protocol)) if messages else local
     answer = call.later()
-    messaging.publish_elsewhere(
+    messaging.publish_to_peers(
         channel,
         message,
         sharded=sharded,
@@ -224,10 +224,10 @@ def _names(call: Call, kind: int, reply: Callable[[set[bytes]], Reply] = list) -
     at_most(call, 3)
     pattern = call.args[2] if len(call.args) == 3 else None
     messaging, local = call.server.messaging, set(call.server.channels.active(kind, pattern))
-    if messaging.alone or call.session.cluster_view:
+    if messaging.has_no_peers or call.session.cluster_view:
         return reply(local)
     answer = call.later()
-    messaging.names_elsewhere(kind, pattern, lambda names: answer(reply(local | names)))
+    messaging.remote_names(kind, pattern, lambda names: answer(reply(local | names)))
     return LATER
 
 
@@ -295,10 +295,10 @@ def pubsub_numpat(call: Call) -> Reply | Later:
 def pubsub_numsub(call: Call) -> Reply | Later:
     messaging, kind, names = call.server.messaging, _requested_kind(call), call.args[2:]
     local = messaging.counts(kind, names)
-    if messaging.alone or call.session.cluster_view:
+    if messaging.has_no_peers or call.session.cluster_view:
         return _pairs(names, local)
     answer = call.later()
-    messaging.counts_elsewhere(
+    messaging.remote_counts(
         kind, names, lambda counts: answer(_pairs(names, map(sum, zip(local, counts, strict=True))))
     )
     return LATER

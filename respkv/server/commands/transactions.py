@@ -91,7 +91,7 @@ def exec_(call: Call) -> Reply | Later:
                 call.server.monitors.show(call.connection.session.address, spec, args, database)
         if tracker is not None:
             tracker.caching = False  # set again when the commands execute
-    return Execution(call, _batch(call), plan, queue.bytes, server.proposers, server.timekeeper).start()
+    return Execution(call, _batch(call), plan, queue.bytes, server.handles, server.timekeeper).start()
 
 
 def _abort_error(call: Call) -> RespError:
@@ -100,8 +100,8 @@ def _abort_error(call: Call) -> RespError:
     The error includes the reason if EXEC itself would be refused now, for example because a script is still running.
     """
     try:
-        for proposer in call.server.proposers:
-            check_admission(proposer, COMMANDS[b"EXEC"])
+        for handle in call.server.handles:
+            check_admission(handle, COMMANDS[b"EXEC"])
     except RespError as error:
         return errors.exec_abort_because(error)
     return errors.exec_abort()
@@ -166,12 +166,12 @@ class Watching(MultiStepCall):
     def run(self) -> Generator[None, None, Reply]:
         call = self.call
         self.pending += 1
-        for token, (proposer, keys) in enumerate(self._keys.items()):
+        for token, (handle, keys) in enumerate(self._keys.items()):
             operation = [WATCH_OP, *keys]
-            if has_writes_in_flight(call.connection, self._batch, proposer):
-                proposer.write(self, token, operation)  # ordered after this client's earlier writes
+            if has_writes_in_flight(call.connection, self._batch, handle):
+                handle.write(self, token, operation)  # ordered after this client's earlier writes
             else:
-                proposer.read(self, token, operation)
+                handle.read(self, token, operation)
         self.pending -= 1
         if self.pending:
             yield

@@ -88,14 +88,14 @@ class _Waiting:
     def __init__(self, call: Call, deadline: float) -> None:
         self._call = call
         self._deadline = deadline
-        self._proposers = [each for each in call.server.proposers if each.leads or not call.session.cluster_view]
+        self._handles = [each for each in call.server.handles if each.leads or not call.session.cluster_view]
         self._barrier: InternalBatch | None = None  # ordered after the client's writes in flight
         self._unblocked: asyncio.Future[bool] = asyncio.get_running_loop().create_future()  # True for UNBLOCK ERROR
         call.session.blocked.append(self._unblock)
-        for proposer in self._proposers:
-            if has_writes_in_flight(call.connection, call.batch, proposer):
+        for handle in self._handles:
+            if has_writes_in_flight(call.connection, call.batch, handle):
                 self._barrier = self._barrier or InternalBatch()
-                proposer.write(self._barrier, 0, [b"DBSIZE"])
+                handle.write(self._barrier, 0, [b"DBSIZE"])
 
     def _unblock(self, as_error: bool) -> None:
         """Ends the wait, on completion, on timeout or for CLIENT UNBLOCK."""
@@ -113,7 +113,7 @@ class _Waiting:
             remaining_s = None if self._deadline == _FOREVER else max(0.0, self._deadline - Clock.now())
             ends: list[asyncio.Future[Any]] = [self._barrier.completed, self._unblocked]
             await asyncio.wait(ends, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
-        shards = [proposer.shard for proposer in self._proposers]
+        shards = [handle.shard for handle in self._handles]
         count = await self._call.server.acks.followers(shards, wanted, self._should_stop)
         if not self._unblocked.done():
             self._unblock(as_error=False)

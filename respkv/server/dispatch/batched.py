@@ -32,7 +32,7 @@ from respkv.server.metrics.timekeeper import COSTLY_S, Timekeeper
 from respkv.server.routing import SlotRouter
 from respkv.server.session.session import Session
 from respkv.shard.handle import ShardHandle
-from respkv.shard.protocol.large_values import LONG_BYTES
+from respkv.shard.protocol.large_values import LARGE_BYTES
 from respkv.storage.errors import Damaged
 
 _UNLIMITED: Final = 1 << 62
@@ -110,7 +110,7 @@ class BatchedRoute:
         command = self.commands.get(args[0])
         if command is None or connection.slow_path_reasons != OTHER_DATABASE or connection.closing:
             return []
-        if command.key_index == _SCRIPT_KEY_INDEX or self._router.only_proposer is None:
+        if command.key_index == _SCRIPT_KEY_INDEX or self._router.only_handle is None:
             return []
         step = command.key_step or len(args)
         if min(args[1::step], default=b"") < UNRESERVED:
@@ -126,7 +126,7 @@ class BatchedRoute:
             return None
         key = args[command.key_index]
         if step and count > 1 + step:
-            if router.only_proposer is None or session.cluster_view:
+            if router.only_handle is None or session.cluster_view:
                 return None
             keys = args[1::step]
             key = min(keys)
@@ -136,10 +136,10 @@ class BatchedRoute:
             return None
         if len(key) > KEY_BYTES_MAX or (key < UNRESERVED and not session.database):
             return None
-        proposer = router.only_proposer or router.proposer_of_slot[slot_of(key)]
-        if session.cluster_view and not proposer.leads:
+        handle = router.only_handle or router.handle_of_slot[slot_of(key)]
+        if session.cluster_view and not handle.leads:
             return None
-        return None if command.spec.is_write and not admits(proposer, command.spec) else proposer
+        return None if command.spec.is_write and not admits(handle, command.spec) else handle
 
     # -- reads
 
@@ -160,7 +160,7 @@ class BatchedRoute:
 
         A GET of a small string is answered inline from the read cache, because a call would be much of its cost.
         """
-        only, proposer_of_slot = self._router.only_proposer, self._router.proposer_of_slot
+        only, handle_of_slot = self._router.only_handle, self._router.handle_of_slot
         hits = misses = 0
         clock = 0.0  # the time at which the last timed read ended, or 0
         replies: list[bytes | None] = []
@@ -172,23 +172,23 @@ class BatchedRoute:
                 command = self.commands.get(args[0])
                 if command is not None and command.spec.is_readonly:
                     reply, clock = self._execute_read(connection, command, args, now, clock)
-            elif (proposer := only or proposer_of_slot[slot_of(args[1])]).lease.lease_until > now:
+            elif (handle := only or handle_of_slot[slot_of(args[1])]).lease.lease_until > now:
                 key = args[1]
-                value: Any = proposer.at_hand(key) if key >= UNRESERVED or connection.session.database else False
-                if type(value) is tuple and proposer.machine is not None:
-                    value = proposer.machine.live_value(value, now)
+                value: Any = handle.get_cached(key) if key >= UNRESERVED or connection.session.database else False
+                if type(value) is tuple and handle.machine is not None:
+                    value = handle.machine.live_value(value, now)
                 if value is None:
-                    value, clock = self._get_uncached(connection, args, proposer, clock or Clock.now())
+                    value, clock = self._get_uncached(connection, args, handle, clock or Clock.now())
                     if value is None:
                         reply = NIL2 if connection.session.protocol == 2 else NIL3
                         misses += 1
                 if type(value) is bytes and len(value) < _CACHED_HEADERS:
                     reply = BULK_HEADERS[len(value)] + value + CRLF
                     hits += 1
-                if reply is None and proposer.machine is not None and proposer.machine.is_short(key):  # it has a TTL
+                if reply is None and handle.machine is not None and handle.machine.is_short(key):  # it has a TTL
                     reply, clock = self._execute_read(connection, self.commands[args[0]], args, now, clock)
                 elif only is None:
-                    proposer.command_counts[connection.session.cluster_view] += 1
+                    handle.command_counts[connection.session.cluster_view] += 1
             if reply is None and in_order:
                 break
             replies.append(reply)
@@ -201,14 +201,14 @@ class BatchedRoute:
         return replies
 
     def _get_uncached(
-        self, connection: Connection, args: list[bytes], proposer: ShardHandle, began_at: float
+        self, connection: Connection, args: list[bytes], handle: ShardHandle, began_at: float
     ) -> tuple[bytes | Literal[False] | None, float]:
         """Reads the value for a GET from storage and returns it with the time at which the read ended.
 
         The value is None for a missing key, and False for anything but a plain string that can be sent as it is.
         """
         try:
-            value = proposer.get_plain(bucket_of(args[1]), args[1])
+            value = handle.get_plain(bucket_of(args[1]), args[1])
         except Damaged:
             value = False
         ended_at = Clock.now()
@@ -221,13 +221,13 @@ class BatchedRoute:
     ) -> tuple[bytes | None, float]:
         """Returns the encoded reply to a read and the time at which it ended, or (None, 0) to decline it."""
         session, spec = connection.session, command.spec
-        proposer = self._target(session, command, args)
-        if proposer is None:
+        handle = self._target(session, command, args)
+        if handle is None:
             return None, 0.0
         keys = args[1 :: command.key_step] if command.key_step else args[1:2]
         began_at = began_at or Clock.now()
         try:
-            reply: Any = read_local(proposer, spec, args, keys, now)
+            reply: Any = read_local(handle, spec, args, keys, now)
         except RespError as error:
             reply = error.with_traceback(None)
             self._timekeeper.failed(args, reply)
@@ -239,7 +239,7 @@ class BatchedRoute:
         ended_at = Clock.now()
         if ended_at - began_at >= COSTLY_S:
             self._timekeeper.took(connection, spec, args, ended_at - began_at)
-        proposer.command_counts[session.cluster_view] += 1
+        handle.command_counts[session.cluster_view] += 1
         self._stats.batched[spec] += 1
         return encoded, ended_at
 
@@ -258,16 +258,16 @@ class BatchedRoute:
         for received in islice(batch.commands, len(batch.replies), None):
             args = received if is_batchable else self.with_database_prefix(connection, received)
             command = self.commands.get(args[0]) if args else None
-            proposer = None if command is None else self._target(session, command, args)
-            if command is None or proposer is None:
+            handle = None if command is None else self._target(session, command, args)
+            if command is None or handle is None:
                 break
             is_plain_set = command.spec is _SET and len(args) == 3
-            is_large = is_plain_set and len(args[2]) >= LONG_BYTES  # submitted alone, so that it is not copied
-            if target is not None and (proposer is not target or is_large):
+            is_large = is_plain_set and len(args[2]) >= LARGE_BYTES  # submitted alone, so that it is not copied
+            if target is not None and (handle is not target or is_large):
                 break
-            target, is_plain = proposer, is_plain_set and is_plain
-            if not (commands or command.spec.is_write or has_writes_in_flight(connection, batch, proposer)):
-                if not proposer.serves_reads:
+            target, is_plain = handle, is_plain_set and is_plain
+            if not (commands or command.spec.is_write or has_writes_in_flight(connection, batch, handle)):
+                if not handle.serves_reads:
                     return False
                 reply = self.read([connection], [args], Clock.now(), FOREVER, in_order=True)
                 batch.replies += cast("list[bytes]", reply)
@@ -297,22 +297,22 @@ class BatchedRoute:
         keys = list(map(_KEY, commands))
         if max(map(len, keys)) > KEY_BYTES_MAX or (min(keys) < UNRESERVED and not session.database):
             return False
-        if batch.size >= LONG_BYTES and not is_plain:
+        if batch.size >= LARGE_BYTES and not is_plain:
             return False
         indexes: dict[ShardHandle, list[int]] = {}
-        if router.only_proposer is not None:
-            indexes[router.only_proposer] = list(range(len(keys)))
+        if router.only_handle is not None:
+            indexes[router.only_handle] = list(range(len(keys)))
         else:
-            for index, proposer in enumerate(map(router.proposer_of_slot.__getitem__, map(slot_of, keys))):
-                indexes.setdefault(proposer, []).append(index)
-        for proposer in indexes:
+            for index, handle in enumerate(map(router.handle_of_slot.__getitem__, map(slot_of, keys))):
+                indexes.setdefault(handle, []).append(index)
+        for handle in indexes:
             for spec in specs:
-                if not admits(proposer, spec) or (session.cluster_view and not proposer.leads):
+                if not admits(handle, spec) or (session.cluster_view and not handle.leads):
                     return False
         batch.replies += [b""] * len(commands)
-        for proposer, own in indexes.items():
+        for handle, own in indexes.items():
             chosen = commands if len(indexes) == 1 else [commands[index] for index in own]
-            self._submit(batch, proposer, own, chosen, session, is_plain=is_plain)
+            self._submit(batch, handle, own, chosen, session, is_plain=is_plain)
         return True
 
     def group_write(
@@ -323,10 +323,10 @@ class BatchedRoute:
         There are up to two groups per shard: plain SETs, and all other writes.
         """
         command = self.commands[args[0]]
-        proposer = self._target(connection.session, command, args) if command.spec.is_write else None
-        if proposer is None:
+        handle = self._target(connection.session, command, args) if command.spec.is_write else None
+        if handle is None:
             return False
-        group = proposer, command.spec is _SET and len(args) == 3
+        group = handle, command.spec is _SET and len(args) == 3
         if group not in groups:
             groups[group] = CrossClientBatch()
         groups[group].add(connection, args)
@@ -334,16 +334,16 @@ class BatchedRoute:
 
     def submit_groups(self, groups: dict[tuple[ShardHandle, bool], CrossClientBatch]) -> None:
         """Submits the groups that `group_write` has built."""
-        for (proposer, is_plain), batch in groups.items():
+        for (handle, is_plain), batch in groups.items():
             count = len(batch.commands)
             batch.replies = [b""] * count
             session = batch.connections[-1].session  # one client stands for all in the leader placement statistics
-            self._submit(batch, proposer, range(count), batch.commands, session, is_plain=is_plain)
+            self._submit(batch, handle, range(count), batch.commands, session, is_plain=is_plain)
 
     def _submit(
         self,
         batch: PipelineBatch | CrossClientBatch,
-        proposer: ShardHandle,
+        handle: ShardHandle,
         indexes: Sequence[int],
         commands: list[list[bytes]],
         session: Session,
@@ -354,7 +354,7 @@ class BatchedRoute:
 
         Every write of this route passes through here. `is_plain` says that all commands are SETs without options.
         """
-        proposer.command_counts[session.cluster_view] += len(commands)
+        handle.command_counts[session.cluster_view] += len(commands)
         names = list(map(_NAME, commands))
         for name in set(names):
             command = self.commands[name]
@@ -363,9 +363,9 @@ class BatchedRoute:
                 for args in commands:
                     args[0] = self.commands[args[0]].name
         if not is_plain:
-            proposer.write_all(batch, indexes, commands)
+            handle.write_all(batch, indexes, commands)
             return
-        batcher = proposer.batcher
+        batcher = handle.batcher
         if batcher.caller is not batch:
             batcher.join(batch)
         _, keys, values = zip(*commands, strict=True)

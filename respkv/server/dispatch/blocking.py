@@ -21,7 +21,7 @@ from respkv.shard.handle import ShardHandle
 class BlockedCall:
     """Submits one blocking command to its shard, and is the connection's `blocked` command until it is answered."""
 
-    def __init__(self, call: Call, proposer: ShardHandle, wait: Wait, access: Access) -> None:
+    def __init__(self, call: Call, handle: ShardHandle, wait: Wait, access: Access) -> None:
         connection, session = call.connection, call.session
         self._call = call
         self._access = access
@@ -29,8 +29,8 @@ class BlockedCall:
         self._timer: asyncio.TimerHandle | None = None
         connection.blocked = self
         session.blocked.append(self._unblock)
-        proposer.command_counts[session.cluster_view] += 1
-        self._blocked = proposer.blocked
+        handle.command_counts[session.cluster_view] += 1
+        self._blocked = handle.blocked
         self._waiter = self._blocked.block(connection, wall_ms(), for_shard(session, call.args), self._end)
         if connection.blocked is not self:  # it was answered immediately
             return

@@ -34,7 +34,7 @@ class MultiStepCall(Caller):
 
     def __init__(self, call: Call, batch: PipelineBatch, size: int = 0) -> None:
         super().__init__(size)
-        self.proposers = batch.proposers
+        self.handles = batch.handles
         self.call = call
         self.exclusive = True
         self._batch = batch
@@ -96,13 +96,13 @@ class Execution(MultiStepCall):
         batch: PipelineBatch,
         plan: Plan,
         size: int,
-        proposers: Sequence[ShardHandle],
+        handles: Sequence[ShardHandle],
         timekeeper: Timekeeper,
     ) -> None:
         super().__init__(call, batch, size)
         self.exclusive = bool(plan.local or plan.others)
         self._plan = plan
-        self._shards = proposers
+        self._shards = handles
         self._timekeeper = timekeeper
         self._replies: list[Reply] = [None] * len(plan.requests)
         self._reply_bytes = 0
@@ -127,7 +127,7 @@ class Execution(MultiStepCall):
             yield
         for shard in plan.first:
             result = self._results[shard]
-            if isinstance(result, RespError) and errors.is_refusal(result):  # a remote leader did not admit it
+            if isinstance(result, RespError) and errors.is_admission_error(result):  # a remote leader did not admit it
                 return errors.exec_abort_because(result)
             if type(result) is not list:
                 reply: Reply = result
@@ -154,15 +154,15 @@ class Execution(MultiStepCall):
         connection, session = self.client, self.call.session
         self.pending += 1  # prevents completion before every part is submitted
         for shard in shards:
-            work, proposer = self._plan.work[shard], self._shards[shard]
+            work, handle = self._plan.work[shard], self._shards[shard]
             args = exec_args(work.watched, work.commands)
-            proposer.command_counts[session.cluster_view] += 1
-            if work.watched or work.is_write or has_writes_in_flight(connection, self._batch, proposer):
-                proposer.write(self, ~shard, for_shard(session, args, 0))
+            handle.command_counts[session.cluster_view] += 1
+            if work.watched or work.is_write or has_writes_in_flight(connection, self._batch, handle):
+                handle.write(self, ~shard, for_shard(session, args, 0))
             else:
                 began_at = perf_counter()
-                proposer.read(self, ~shard, args)
-                if shard in self._results or not proposer.leads:  # otherwise it runs, and is timed, as a log entry
+                handle.read(self, ~shard, args)
+                if shard in self._results or not handle.leads:  # otherwise it runs, and is timed, as a log entry
                     self._timekeeper.log(connection, TRANSACTION, perf_counter() - began_at)
         self.pending -= 1
 
@@ -173,9 +173,9 @@ class Execution(MultiStepCall):
             replies[position] = self._result(shard, index)
         for position, parts, indexes in plan.fanned_out:
             request = plan.requests[position]
-            assert request.spec.spread is not None
+            assert request.spec.fan_out is not None
             results = [self._result(shard, index) for (shard, _), index in zip(parts, indexes, strict=True)]
-            replies[position] = request.spec.spread.merge(request.args, parts, results, slot_of)
+            replies[position] = request.spec.fan_out.merge(request.args, parts, results, slot_of)
         for position, error in plan.rejected:
             replies[position] = error
         for position, *_ in chain(plan.keyed, plan.fanned_out):

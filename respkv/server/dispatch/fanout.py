@@ -16,15 +16,15 @@ from respkv.shard.pipeline.batcher import Caller, finish
 class FanOutCall(Caller):
     """Waits for the reply to each part of one command and merges them. A part's token is its index in `parts`."""
 
-    __slots__ = ("_call", "_holds", "_log", "_meter", "_parts", "_spread", "_values")
+    __slots__ = ("_call", "_holds", "_log", "_meter", "_parts", "_strategy", "_values")
 
-    def __init__(self, call: Call, spread: FanOut, parts: list[Part]) -> None:
+    def __init__(self, call: Call, strategy: FanOut, parts: list[Part]) -> None:
         super().__init__(call.batch.size // max(1, len(parts)))
-        self.proposers = call.batch.proposers
+        self.handles = call.batch.handles
         self.pending = 1  # released by `all_submitted`
         call.batch.pending += 1
         self._call = call
-        self._spread = spread
+        self._strategy = strategy
         self._parts = parts
         self._values: list[Reply] = [None] * len(parts)
         self._holds = False
@@ -47,7 +47,7 @@ class FanOutCall(Caller):
 
     def all_submitted(self) -> None:
         """Records that every part has been submitted. A keyspace scan holds the client until it is answered."""
-        if self._spread.iterates_keyspace and self.pending > 1:
+        if self._strategy.iterates_keyspace and self.pending > 1:
             self._holds = True
             self.client.flow.pause(HELD)
         finish(self)
@@ -56,7 +56,7 @@ class FanOutCall(Caller):
         if self._holds:
             self.client.flow.clear(HELD)
         call = self._call
-        reply = self._spread.merge(call.args, self._parts, self._values, slot_of)
+        reply = self._strategy.merge(call.args, self._parts, self._values, slot_of)
         if self._log is not None:
             self._log(reply)
         call.batch.put(call.token, reply)

@@ -182,7 +182,7 @@ class GeneralRoute:
         if spec.kind == "data":
             _normalize_name(args)
             if keys := spec_keys(spec, args):
-                check_admission(self._router.owning_shard(call.session, keys, any_slot=spec.spread is not None), spec)
+                check_admission(self._router.owning_shard(call.session, keys, any_slot=spec.fan_out is not None), spec)
         try:
             transaction.add(Request(spec, args))
         finally:
@@ -218,9 +218,9 @@ class GeneralRoute:
         wait = wait_of(args) if "blocking" in spec.flags else None
         if wait is None:
             return self._route_by_keys(call)
-        proposer = self._router.owning_shard(call.session, spec_keys(spec, args), any_slot=False)
-        check_admission(proposer, spec)
-        BlockedCall(call, proposer, wait, self._access)
+        handle = self._router.owning_shard(call.session, spec_keys(spec, args), any_slot=False)
+        check_admission(handle, spec)
+        BlockedCall(call, handle, wait, self._access)
         return LATER
 
     def _route_by_keys(self, call: Call) -> Reply | Later:
@@ -231,69 +231,69 @@ class GeneralRoute:
         check_keys(keys)
         check_sort_patterns(router, session, call)
         if len(keys) == 1:
-            proposer = router.proposer_of(keys[0])
+            handle = router.handle_of(keys[0])
         elif keys:
-            common = router.common_shard(session, keys, any_slot=spec.spread is not None)
+            common = router.common_shard(session, keys, any_slot=spec.fan_out is not None)
             if common is None:
-                return self._fan_out(call, router.proposers)
-            proposer = common
-        elif spec.spread is None:  # the key count is wrong, and any shard can report that
-            return self._run_on(call, router.proposers[0])
+                return self._fan_out(call, router.handles)
+            handle = common
+        elif spec.fan_out is None:  # the key count is wrong, and any shard can report that
+            return self._run_on(call, router.handles[0])
         else:
             return self._fan_out(call, router.keyless_targets(session, spec))
         if session.cluster_view:
             allows_stale = session.readonly and spec.is_readonly and not is_restricted_script(session, spec)
-            if allows_stale and _serves_stale_reads(proposer):
-                assert proposer.machine is not None
+            if allows_stale and _serves_stale_reads(handle):
+                assert handle.machine is not None
                 try:
-                    return proposer.machine.read(for_shard(session, args), stale=True)
+                    return handle.machine.read(for_shard(session, args), stale=True)
                 except ReadNeedsLog:  # a hash field has expired, and only the leader can remove it
-                    return self._run_on(call, proposer)
+                    return self._run_on(call, handle)
             router.check_owner(session, slot_of(keys[0]))
-        return self._run_on(call, proposer)
+        return self._run_on(call, handle)
 
-    def _run_on(self, call: Call, proposer: ShardHandle) -> Reply | Later:
+    def _run_on(self, call: Call, handle: ShardHandle) -> Reply | Later:
         """Executes a command on one shard: through the log, on the local replica, or as a read at the leader."""
         connection, spec, batch, token = call.connection, call.spec, call.batch, call.token
         session = connection.session
-        self._timekeeper.elsewhere = not proposer.leads
-        proposer.command_counts[session.cluster_view] += 1
+        self._timekeeper.is_remote = not handle.leads
+        handle.command_counts[session.cluster_view] += 1
         args = for_shard(session, call.args)
         if spec.is_write or is_restricted_script(session, spec):
-            check_admission(proposer, spec)
-            proposer.write(batch, token, args)
+            check_admission(handle, spec)
+            handle.write(batch, token, args)
             return LATER
-        if has_writes_in_flight(connection, batch, proposer):
-            proposer.write(batch, token, args)
+        if has_writes_in_flight(connection, batch, handle):
+            handle.write(batch, token, args)
             return LATER
-        reply = read_local(proposer, spec, args, None, Clock.now()) if proposer.serves_reads else NOT_LOCAL
+        reply = read_local(handle, spec, args, None, Clock.now()) if handle.serves_reads else NOT_LOCAL
         if isinstance(reply, NotLocal):
-            proposer.read(batch, token, args)
+            handle.read(batch, token, args)
         elif isinstance(reply, LargeValue):
-            proposer.read_long(batch, token, args, reply.reader)
+            handle.read_large(batch, token, args, reply.reader)
         else:
             return reply
         return LATER
 
-    def _fan_out(self, call: Call, proposers: Sequence[ShardHandle]) -> Reply | Later:
+    def _fan_out(self, call: Call, handles: Sequence[ShardHandle]) -> Reply | Later:
         """Splits a command among the given shards and submits the parts."""
-        connection, spec, spread = call.connection, call.spec, call.spec.spread
-        assert spread is not None
-        parts = self._router.split(spread, call.args, proposers)
+        connection, spec, strategy = call.connection, call.spec, call.spec.fan_out
+        assert strategy is not None
+        parts = self._router.split(strategy, call.args, handles)
         if not parts:
-            return spread.merge(call.args, parts, [], slot_of)
-        targets = [self._router.proposers[shard] for shard, _ in parts]
+            return strategy.merge(call.args, parts, [], slot_of)
+        targets = [self._router.handles[shard] for shard, _ in parts]
         if spec.is_write:
-            for proposer in targets:
-                check_admission(proposer, spec)
-        self._timekeeper.elsewhere = True
-        fan_out = FanOutCall(call, spread, parts)
-        for token, (proposer, (_, args)) in enumerate(zip(targets, parts, strict=True)):
-            proposer.command_counts[connection.session.cluster_view] += 1
-            if spec.is_write or has_writes_in_flight(connection, call.batch, proposer):
-                proposer.write(fan_out, token, for_shard(connection.session, args))
+            for handle in targets:
+                check_admission(handle, spec)
+        self._timekeeper.is_remote = True
+        fan_out = FanOutCall(call, strategy, parts)
+        for token, (handle, (_, args)) in enumerate(zip(targets, parts, strict=True)):
+            handle.command_counts[connection.session.cluster_view] += 1
+            if spec.is_write or has_writes_in_flight(connection, call.batch, handle):
+                handle.write(fan_out, token, for_shard(connection.session, args))
             else:
-                proposer.read(fan_out, token, for_shard(connection.session, args))
+                handle.read(fan_out, token, for_shard(connection.session, args))
         fan_out.all_submitted()
         return LATER
 
@@ -317,7 +317,7 @@ def _normalize_name(args: list[bytes]) -> None:
         args[0] = args[0].upper()
 
 
-def _serves_stale_reads(proposer: ShardHandle) -> bool:
+def _serves_stale_reads(handle: ShardHandle) -> bool:
     """Returns whether the local replica may answer after READONLY: it follows a leader and has a complete state."""
-    group = proposer.group
+    group = handle.group
     return group is not None and group.votes and not group.leader and group.leader_id is not None

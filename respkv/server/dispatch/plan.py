@@ -121,11 +121,11 @@ class Plan:
         if spec.name in CROSS_DATABASE:
             check_databases(self._config, self._session, request)
         keys = spec_keys(spec, args)
-        if keys or spec.spread is None:  # without keys the key count is wrong, and any shard can report that
+        if keys or spec.fan_out is None:  # without keys the key count is wrong, and any shard can report that
             shard = router.shard_of(keys[0]) if keys else next(iter(self.work), 0)
             self.keyed.append((position, shard, self._work_of(shard).add(spec, sent_by(database, b"", args))))
             return
-        parts = router.split(spec.spread, args, router.keyless_targets(self._session, spec))
+        parts = router.split(spec.fan_out, args, router.keyless_targets(self._session, spec))
         indexes = [self._work_of(shard).add(spec, sent_by(database, b"", words)) for shard, words in parts]
         self.fanned_out.append((position, parts, indexes))
         if spec.name in FLUSHES:
@@ -137,6 +137,6 @@ class Plan:
         assigned += [(position, shard) for position, parts, _ in self.fanned_out for shard, _ in parts]
         try:
             for position, shard in assigned:
-                check_admission(self._router.proposers[shard], self.requests[position].spec)
+                check_admission(self._router.handles[shard], self.requests[position].spec)
         except RespError as error:
             raise errors.exec_abort_because(error) from None

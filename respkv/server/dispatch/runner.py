@@ -15,7 +15,7 @@ from respkv.commands.core.table import find
 from respkv.raft.group import Clock
 from respkv.reply import RespError
 from respkv.resp.encoder import encode_commands
-from respkv.resp.lone import single_command
+from respkv.resp.unpipelined import single_command
 from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
 from respkv.server.clients.connection import SMALL_READ_BYTES, Connection
 from respkv.server.clients.flow_control import BUSY, HELD, WRITE_BLOCKED, YIELDED
@@ -70,8 +70,8 @@ class CommandRunner:
     def is_congested(self, batch: QueuedReplies) -> bool:
         """Returns whether a shard that the batch writes to has too many bytes in flight."""
         limit = self.pending_bytes_max
-        for proposer in batch.proposers:  # noqa: SIM110 - runs once per batch, and `any` costs three times as much
-            if proposer.pending_bytes > limit:
+        for handle in batch.handles:  # noqa: SIM110 - runs once per batch, and `any` costs three times as much
+            if handle.pending_bytes > limit:
                 return True
         return False
 
@@ -137,7 +137,7 @@ class CommandRunner:
         for connection, args, reply in zip(connections, commands, replies, strict=True):
             if reply is not None:
                 connection.session.last_at, connection.session.last_args = now, args
-                writer.posted.append((connection, reply))
+                writer.queued.append((connection, reply))
             elif batched.group_write(groups, connection, args):
                 connection.session.last_at, connection.session.last_args = now, args[:1]
             else:
@@ -145,8 +145,8 @@ class CommandRunner:
                 self._submit(connection, [args], len(encode_commands([args])))
         if groups:
             batched.submit_groups(groups)
-            for (proposer, _), batch in groups.items():
-                if proposer.pending_bytes > self.pending_bytes_max:
+            for (handle, _), batch in groups.items():
+                if handle.pending_bytes > self.pending_bytes_max:
                     for connection in batch.connections:
                         connection.flow.pause(BUSY)
         self._stats.reads += handled
@@ -173,7 +173,7 @@ class CommandRunner:
                 commands = rest + commands[SEGMENT_COMMANDS:]
                 if not commands or (rest and connection.reply_queue) or _has_many_segments_in_flight(connection):
                     break
-                self._writer.send_posted()
+                self._writer.send_queued()
         finally:
             if not is_single:
                 shares.spent_s += Clock.now() - began_at

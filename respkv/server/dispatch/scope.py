@@ -81,7 +81,7 @@ def sort_pattern_error(user: User | None, spec: Spec, args: Sequence[bytes], *, 
 
 def check_sort_patterns(router: SlotRouter, session: Session, request: Request) -> None:
     """Raises RespError if the request is a SORT with a BY or GET pattern that the client may not use."""
-    is_sharded = session.cluster_view or router.only_proposer is None
+    is_sharded = session.cluster_view or router.only_handle is None
     error = sort_pattern_error(session.user, request.spec, request.args, is_sharded=is_sharded)
     if error is not None:
         raise error

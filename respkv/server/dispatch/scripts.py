@@ -39,10 +39,10 @@ class ScriptBridge:
 
     def has(self, keys: Sequence[bytes]) -> bool:
         router = self._router
-        return router.only_proposer is not None or all(router.shard_of(key) == self._shard for key in keys)
+        return router.only_handle is not None or all(router.shard_of(key) == self._shard for key in keys)
 
     def denial(self, user: bytes | None, spec: Spec, args: list[bytes]) -> RespError | None:
-        access, is_sharded = self._context.access, self._router.only_proposer is None
+        access, is_sharded = self._context.access, self._router.only_handle is None
         if user is None:
             return sort_pattern_error(None, spec, args, is_sharded=is_sharded)
         denial = access.denial_in_script(user, spec, args)
@@ -55,9 +55,9 @@ class ScriptBridge:
         return self._context.config.config.cluster_databases == 1
 
     def load_on_other_shards(self, body: bytes) -> None:
-        for shard, proposer in enumerate(self._router.proposers):
-            if shard != self._shard and proposer.refusal is None:
-                proposer.write(DiscardingCaller(), 0, [b"SCRIPT", b"LOAD", body])
+        for shard, handle in enumerate(self._router.handles):
+            if shard != self._shard and handle.restriction is None:
+                handle.write(DiscardingCaller(), 0, [b"SCRIPT", b"LOAD", body])
 
     def run(self, spec: Spec, args: list[bytes], when_applied: Callable[[Callable[[], None]], None]) -> Reply:
         context = self._context
@@ -84,5 +84,5 @@ class ScriptBridge:
     def _publish(self, channel: bytes, message: bytes, *, sharded: bool) -> None:
         messaging = self._context.messaging
         self._context.channels.deliver(channel, message, sharded=sharded)
-        if not messaging.alone:
-            messaging.publish_elsewhere(channel, message, sharded=sharded, done=lambda _count: None)
+        if not messaging.has_no_peers:
+            messaging.publish_to_peers(channel, message, sharded=sharded, done=lambda _count: None)

@@ -12,7 +12,7 @@ from respkv.reply import Reply, RespError
 from respkv.server.clients.connection import Connection
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.batcher import Caller
-from respkv.storage.engine import LongRead
+from respkv.storage.engine import LargeValueReader
 from respkv.storage.errors import Damaged
 
 
@@ -27,35 +27,35 @@ NOT_LOCAL: Final = NotLocal()
 class LargeValue:
     """The result of a GET whose value is so large that `reader` has to read it in chunks."""
 
-    reader: LongRead
+    reader: LargeValueReader
 
 
-def admits(proposer: ShardHandle, spec: Spec) -> bool:
+def admits(handle: ShardHandle, spec: Spec) -> bool:
     """Returns whether admission control currently lets this command write to the shard."""
-    refusal = proposer.refusal
-    return refusal is None or spec.growth < refusal.least
+    restriction = handle.restriction
+    return restriction is None or spec.growth < restriction.least
 
 
-def check_admission(proposer: ShardHandle, spec: Spec) -> None:
+def check_admission(handle: ShardHandle, spec: Spec) -> None:
     """Raises the shard's admission error, such as OOM or MISCONF, unless the shard `admits` the command."""
-    if proposer.refusal is not None and not admits(proposer, spec):
-        raise RespError(proposer.refusal.error.text)
+    if handle.restriction is not None and not admits(handle, spec):
+        raise RespError(handle.restriction.error.text)
 
 
-def has_writes_in_flight(connection: Connection, batch: Caller, proposer: ShardHandle) -> bool:
+def has_writes_in_flight(connection: Connection, batch: Caller, handle: ShardHandle) -> bool:
     """Returns whether the client has unacknowledged writes to the shard, in `batch` or in an earlier batch.
 
     A read must then go through the log after those writes, so that it observes them.
     """
-    if proposer in batch.proposers:
+    if handle in batch.handles:
         return True
     if not connection.reply_queue:
         return False
-    return any(proposer in earlier.proposers for earlier in connection.reply_queue if earlier.pending)
+    return any(handle in earlier.handles for earlier in connection.reply_queue if earlier.pending)
 
 
 def read_local(
-    proposer: ShardHandle, spec: Spec, args: list[bytes], keys: Sequence[bytes] | None, now: float
+    handle: ShardHandle, spec: Spec, args: list[bytes], keys: Sequence[bytes] | None, now: float
 ) -> Reply | LargeValue | NotLocal:
     """Executes a read on this node's replica, provided that it holds the leader lease at `now`.
 
@@ -65,13 +65,13 @@ def read_local(
     Returns `NOT_LOCAL` if there is no lease, the record is corrupt, or the result depends on an expiry that only a log
     entry can decide. Raises RespError for the command's own error.
     """
-    machine = proposer.machine
-    if machine is None or proposer.lease.lease_until <= now:
+    machine = handle.machine
+    if machine is None or handle.lease.lease_until <= now:
         return NOT_LOCAL
     try:
         if keys is not None:
             return machine.answer(spec, args, keys, now)
-        large_value = machine.long_value(args)
+        large_value = machine.large_value(args)
         return machine.read(args) if large_value is None else LargeValue(large_value)
     except (Damaged, ReadNeedsLog):
         return NOT_LOCAL

@@ -42,18 +42,18 @@ class Feed:
     """
 
     def __init__(
-        self, node: str, proposers: Sequence[ShardHandle], peer_messages: PeerMessages, tracking: Tracking
+        self, node: str, handles: Sequence[ShardHandle], peer_messages: PeerMessages, tracking: Tracking
     ) -> None:
         self.caches = False
         self.watchers: set[str] = set()
         self.wants_changed: Callable[[], None] = lambda: None
         self._node = node
-        self._proposers = proposers
+        self._handles = handles
         self._peer_messages = peer_messages
         self._tracking = tracking
         self._generations: dict[tuple[str, int], int] = {}
-        self._sources: list[_Source | None] = [None] * len(proposers)
-        self._received_at = [float("-inf")] * len(proposers)
+        self._sources: list[_Source | None] = [None] * len(handles)
+        self._received_at = [float("-inf")] * len(handles)
         self._ready: list[tuple[float, Callable[[], None]]] = []  # deadline and callback of each `when_ready`
         self._needed_at = float("-inf")
         peer_messages.register(Changed, self._on_changed)
@@ -85,8 +85,8 @@ class Feed:
         """Subscribes node `peer` to changes, or unsubscribes it."""
         if not wants:
             self.watchers.discard(peer)
-            for proposer in self._proposers:
-                self._advance_generation(peer, proposer.shard)
+            for handle in self._handles:
+                self._advance_generation(peer, handle.shard)
             return
         self.watchers.add(peer)
         for shard, term in self._led_shards():
@@ -95,12 +95,12 @@ class Feed:
     def _led_shards(self) -> list[tuple[int, int]]:
         """Returns (shard, term) for each shard that this node leads with recently confirmed leadership."""
         found = []
-        for proposer in self._proposers:
-            group = proposer.group
+        for handle in self._handles:
+            group = handle.group
             if group is None or not group.readable:
                 continue
             if not group.nodes or group.confirmed > Clock.now() - SILENT_S / 2:
-                found.append((proposer.shard, group.term))
+                found.append((handle.shard, group.term))
         return found
 
     # -- as a subscriber

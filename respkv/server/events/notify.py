@@ -27,26 +27,26 @@ _CLASSES: Final = ~(KEYSPACE | KEYEVENT)
 class ShardObserver(Observer):
     """Passes the events and changed keys of one local replica to the notifier and the feed, while it is leader."""
 
-    def __init__(self, proposer: ShardHandle, notifier: Notifier, feed: Feed) -> None:
+    def __init__(self, handle: ShardHandle, notifier: Notifier, feed: Feed) -> None:
         super().__init__()
-        self._proposer = proposer
+        self._handle = handle
         self._notifier = notifier
         self._feed = feed
 
     def committed(self, term: int) -> None:
         events, writers, flushed = self.events, self.writers, self.flushed
         self.clear()
-        group = self._proposer.group
+        group = self._handle.group
         if group is None or not group.leader:
             return
-        shard = self._proposer.shard
+        shard = self._handle.shard
         if events and term == group.term:
             self._notifier.emit(shard, events)
         if (writers or flushed) and self._feed.active:
             self._feed.changed(shard, group.term, list(writers.items()), whole=flushed)
 
     def missed(self, events: list[Event]) -> None:
-        self._notifier.emit(self._proposer.shard, events)
+        self._notifier.emit(self._handle.shard, events)
 
 
 class Notifier:
@@ -58,7 +58,7 @@ class Notifier:
 
     def __init__(
         self,
-        proposers: Sequence[ShardHandle],
+        handles: Sequence[ShardHandle],
         channels: Channels,
         peer_messages: PeerMessages,
         feed: Feed,
@@ -71,7 +71,7 @@ class Notifier:
         self._mask = 0
         self._peer_masks: dict[str, int] = {}
         self._observers = [
-            (proposer, ShardObserver(proposer, self, feed)) for proposer in proposers if proposer.group is not None
+            (handle, ShardObserver(handle, self, feed)) for handle in handles if handle.group is not None
         ]
         feed.wants_changed = self._wants_changed
         peer_messages.register(EventSubscription, self._on_subscription)
@@ -111,9 +111,9 @@ class Notifier:
         wanted = self._mask & _CLASSES
         for mask in self._peer_masks.values():
             wanted |= mask
-        for proposer, observer in self._observers:
+        for handle, observer in self._observers:
             observer.wanted = wanted
-            proposer.observe(observer if wanted or self._feed.active else None)
+            handle.observe(observer if wanted or self._feed.active else None)
         self._misses_wanted(bool(wanted & MISS))
 
     # -- events

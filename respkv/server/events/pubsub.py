@@ -30,18 +30,18 @@ class Messaging:
         peer_messages.register(PubsubQuery, self._on_query)
 
     @property
-    def alone(self) -> bool:
+    def has_no_peers(self) -> bool:
         """Whether no peer is connected."""
         return not self._peer_messages.peers
 
-    def publish_elsewhere(self, channel: bytes, message: bytes, *, sharded: bool, done: Callable[[int], None]) -> None:
+    def publish_to_peers(self, channel: bytes, message: bytes, *, sharded: bool, done: Callable[[int], None]) -> None:
         """Publishes a message on all peers, and calls `done` with the number of deliveries."""
         self._peer_messages.request_all(
             lambda request: Publish(0, request, sharded, channel, message),
             lambda responses: done(sum(sum(response.numbers) for response in responses)),
         )
 
-    def names_elsewhere(self, kind: int, pattern: bytes | None, done: Callable[[set[bytes]], None]) -> None:
+    def remote_names(self, kind: int, pattern: bytes | None, done: Callable[[set[bytes]], None]) -> None:
         """Calls `done` with the names of `kind` that have subscribers on any peer and match `pattern`."""
         self._peer_messages.request_all(
             lambda request: PubsubQuery(0, request, kind, [] if pattern is None else [pattern]),
@@ -52,7 +52,7 @@ class Messaging:
         """Returns the number of local subscribers of each of `names`."""
         return [self._channels.listeners(kind, name) for name in names]
 
-    def counts_elsewhere(self, kind: int, names: Sequence[bytes], done: Callable[[list[int]], None]) -> None:
+    def remote_counts(self, kind: int, names: Sequence[bytes], done: Callable[[list[int]], None]) -> None:
         """Calls `done` with the number of subscribers of each of `names`, summed over all peers."""
 
         def add_up(responses: list[Response]) -> None:

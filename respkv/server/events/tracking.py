@@ -56,11 +56,16 @@ class Tracking:
         clients: all clients of the node, by id.
         shard_of_slot: the shard of each slot.
         shards: the number of shards.
-        life: identifies this incarnation of the node, so that its marks differ from those of other processes.
+        incarnation: identifies this incarnation of the node, so that its marks differ from those of other processes.
     """
 
     def __init__(
-        self, clients: Mapping[int, Connection], outbox: Outbox, shard_of_slot: Sequence[int], shards: int, life: str
+        self,
+        clients: Mapping[int, Connection],
+        outbox: Outbox,
+        shard_of_slot: Sequence[int],
+        shards: int,
+        incarnation: str,
     ) -> None:
         self.keys_max = 0
         self.trackers: dict[int, Tracker] = {}
@@ -69,7 +74,7 @@ class Tracking:
         self._outbox = outbox
         self._shard_of_slot = shard_of_slot
         self._tables: list[OrderedDict[bytes, set[int]]] = [OrderedDict() for _ in range(shards)]
-        self._incarnation = life.encode()
+        self._incarnation = incarnation.encode()
         self._prefixes: dict[bytes, dict[int, None]] = {}
         self._prefix_lengths: list[int] = []
         self._fully_invalidated: set[int] = set()  # clients sent a full invalidation in this loop iteration
@@ -214,7 +219,7 @@ class Tracking:
 
     # -- sending invalidations
 
-    def end_turn(self) -> None:
+    def end_iteration(self) -> None:
         """Sends the invalidations batched for clients in broadcast mode during this loop iteration."""
         self._fully_invalidated.clear()
         if not self._broadcasts:

@@ -58,10 +58,10 @@ SHAPES: Final[dict[int, type[AcksRequest | AcksResponse | AcksNotLeader]]] = {
 class Acks:
     """Sends and serves one node's queries about follower progress. `waiting` counts the waiting clients."""
 
-    def __init__(self, node: str, proposers: Sequence[ShardHandle], send: Callable[[str, Any], bool]) -> None:
+    def __init__(self, node: str, handles: Sequence[ShardHandle], send: Callable[[str, Any], bool]) -> None:
         self.waiting = 0
         self._node = node
-        self._proposers = proposers
+        self._handles = handles
         self._send = send
         self._requests = itertools.count(1)
         self._pending: dict[int, asyncio.Future[Progress | None]] = {}
@@ -102,28 +102,28 @@ class Acks:
 
     async def _query(self, shard: int, index: int) -> Progress:
         """Returns (index, number of followers that have it), with 0 followers if the leader cannot be queried."""
-        proposer = self._proposers[shard]
-        leader = proposer.leader()
+        handle = self._handles[shard]
+        leader = handle.leader()
         if leader is None:
             return index, 0
         if leader[0] == self._node:
             return self._count(shard, index) or (index, 0)
         request = next(self._requests)
         if not self._send(leader[0], AcksRequest(shard, request, index).wire()):
-            proposer.leadership.no_leader_at(leader[0])
+            handle.leadership.no_leader_at(leader[0])
             return index, 0
         answer = self._pending[request] = asyncio.get_running_loop().create_future()
         try:
             return await asyncio.wait_for(answer, REQUEST_TIMEOUT_S) or (index, 0)
         except TimeoutError:
-            proposer.leadership.no_leader_at(leader[0])
+            handle.leadership.no_leader_at(leader[0])
             return index, 0
         finally:
             del self._pending[request]
 
     def _count(self, shard: int, index: int) -> Progress | None:
         """Returns (index, number of followers that have it), or None if this node does not lead the shard."""
-        group = self._proposers[shard].group
+        group = self._handles[shard].group
         if group is None or not group.readable:
             return None
         last = group.log.last_index
@@ -140,7 +140,7 @@ class Acks:
         if pending is None or pending.done():
             return
         if isinstance(message, AcksNotLeader):
-            self._proposers[message.shard].leadership.refused(peer, message.leader)
+            self._handles[message.shard].leadership.refused(peer, message.leader)
             pending.set_result(None)
         else:
             pending.set_result((message.index, message.followers))
@@ -148,5 +148,5 @@ class Acks:
     def _response_to(self, message: AcksRequest) -> AcksResponse | AcksNotLeader:
         progress = self._count(message.shard, message.index)
         if progress is None:
-            return AcksNotLeader(message.shard, message.request, self._proposers[message.shard].leader())
+            return AcksNotLeader(message.shard, message.request, self._handles[message.shard].leader())
         return AcksResponse(message.shard, message.request, *progress)

@@ -31,7 +31,7 @@ class ClientLimits:
         self._soft = config.client_output_buffer.normal
         self._total_limit_bytes = config.maxmemory_clients.of(config.maxmemory_bytes)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         if self._soft.soft_bytes and self._soft.soft_s:
             self._close_slow_clients()
         if self._total_limit_bytes:

@@ -23,7 +23,7 @@ from respkv.commands.core.table import Growth
 from respkv.config import Live
 from respkv.fileio.disk import Disk
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.admission import Refusal
+from respkv.shard.pipeline.admission import Restriction
 
 log = structlog.get_logger()
 
@@ -40,26 +40,26 @@ _THRESHOLDS: Final = (
 """(divisor of the headroom, smallest growth refused below that, reason), lowest threshold first."""
 
 
-def refusal_at(free_bytes: int, headroom_bytes: int) -> Refusal | None:
+def restriction_for(free_bytes: int, headroom_bytes: int) -> Restriction | None:
     """Returns the refusal that applies with `free_bytes` of free disk space, or None if all writes are admitted."""
     for divisor, least, reason in _THRESHOLDS:
         if free_bytes < headroom_bytes // divisor:
-            return Refusal(errors.misconf("less than " + reason.format(headroom_bytes >> 20)), least)
+            return Restriction(errors.misconf("less than " + reason.format(headroom_bytes >> 20)), least)
     return None
 
 
 class DiskSpaceMonitor:
     """Polls one node's free disk space, and makes its shards refuse writes when it is low."""
 
-    def __init__(self, live: Live, disk: Disk, proposers: Iterable[ShardHandle]) -> None:
+    def __init__(self, live: Live, disk: Disk, handles: Iterable[ShardHandle]) -> None:
         self._live = live
         self._disk = disk
-        self._proposers = list(proposers)
+        self._handles = list(handles)
         self._usage_known = True
         self._refusing = False
         self._reclaimed = 0  # reclaim requests so far; selects the next engine round-robin
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Checks the free space and updates admission control.
 
         Call several times per second: files grow by whole segments, and writes in flight still need space.
@@ -73,15 +73,15 @@ class DiskSpaceMonitor:
             self._usage_known = False
             return
         self._usage_known = True
-        engines = [proposer.machine.engine for proposer in self._proposers if proposer.machine is not None]
+        engines = [handle.machine.engine for handle in self._handles if handle.machine is not None]
         for engine in engines:
             engine.reserve_bytes = config.disk_headroom_bytes // RESERVE_DIVISOR
-        refusal = refusal_at(free, config.disk_headroom_bytes)
-        if self._refusing is not (refusal is not None):
-            self._refusing = refusal is not None
-            log.warning("disk_nearly_full" if refusal else "disk_has_room_again", free_bytes=free)
-        for proposer in self._proposers:
-            proposer.refuse("disk", refusal)
-        if refusal is not None and engines and not any(engine.reclaiming for engine in engines):
+        restriction = restriction_for(free, config.disk_headroom_bytes)
+        if self._refusing is not (restriction is not None):
+            self._refusing = restriction is not None
+            log.warning("disk_nearly_full" if restriction else "disk_has_room_again", free_bytes=free)
+        for handle in self._handles:
+            handle.refuse("disk", restriction)
+        if restriction is not None and engines and not any(engine.reclaiming for engine in engines):
             self._reclaimed += 1
             engines[self._reclaimed % len(engines)].reclaim()

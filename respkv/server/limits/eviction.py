@@ -32,7 +32,7 @@ from respkv.reply import Reply
 from respkv.server.clients.batches import InternalBatch
 from respkv.server.host.memory import usable_bytes
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.admission import Refusal
+from respkv.shard.pipeline.admission import Restriction
 from respkv.shard.protocol.operations import EVICT_OP
 from respkv.shard.replica.replica import Replica
 
@@ -43,7 +43,7 @@ VICTIMS_MAX: Final = 5000  # per log entry
 COLLECTIONS_BYTES_MIN: Final = 1 << 20  # per shard
 
 NO_EVICTION: Final = "noeviction"
-_FULL: Final = Refusal(errors.oom(), Growth.ADDS)
+_FULL: Final = Restriction(errors.oom(), Growth.ADDS)
 
 
 class ShardFull(Message, tag=SHARD_FULL):
@@ -55,12 +55,14 @@ class ShardFull(Message, tag=SHARD_FULL):
 SHAPES: Final[dict[int, type[ShardFull]]] = {SHARD_FULL: ShardFull}
 
 
-def divide_memory(room_bytes: int, shards: Sequence[Pages]) -> None:
-    """Divides a memory budget of `room_bytes` between the in-memory collections of `shards`."""
+def divide_memory(available_bytes: int, shards: Sequence[Pages]) -> None:
+    """Divides a memory budget of `available_bytes` between the in-memory collections of `shards`."""
     used = [pages.used_bytes for pages in shards]
-    total, room_bytes = sum(used), max(0, room_bytes)
+    total, available_bytes = sum(used), max(0, available_bytes)
     for pages, used_bytes in zip(shards, used, strict=True):
-        own = used_bytes + room_bytes - total if total <= room_bytes else used_bytes * room_bytes // total
+        own = (
+            used_bytes + available_bytes - total if total <= available_bytes else used_bytes * available_bytes // total
+        )
         pages.limit(max(COLLECTIONS_BYTES_MIN, own))
 
 
@@ -74,14 +76,14 @@ class Evictor:
     def __init__(
         self,
         node: str,
-        proposers: Sequence[ShardHandle],
+        handles: Sequence[ShardHandle],
         replicas: Sequence[Replica],
         broadcast: Callable[[Any], None],
         note: Callable[[str, float], None],
     ) -> None:
         self.evicted = 0
         self._node = node
-        self._proposers = proposers
+        self._handles = handles
         self._replicas = replicas
         self._broadcast = broadcast
         self._record_latency = note
@@ -108,7 +110,7 @@ class Evictor:
         algorithm = self._policy.rpartition("-")[2]
         # OBJECT FREQ needs access frequencies even without a limit. OBJECT IDLETIME works without usage records.
         self._usage = Frequency if algorithm == "lfu" else Recency if algorithm == "lru" and self._limit else None
-        self.look()
+        self.poll()
 
     def key_bytes(self) -> int:
         return sum(keys_bytes(replica.machine.db, self._rng) for replica in self._replicas)
@@ -117,7 +119,7 @@ class Evictor:
         """Returns the memory used by in-memory collections."""
         return sum(replica.machine.db.pages.used_bytes for replica in self._replicas)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Measures usage, then evicts keys or refuses writes. Call ten times per second, and after a limit changes."""
         self._update_usage_tracking()
         full, over, budget_bytes = False, False, self._collection_bytes
@@ -154,7 +156,7 @@ class Evictor:
             usage = replica.machine.db.usage
             if (None if usage is None else type(usage)) is not self._usage:
                 usage = None if self._usage is None else self._usage()
-                replica.proposer.track_usage(usage)
+                replica.handle.track_usage(usage)
             if usage is not None:
                 usage.now_ms = replica.machine.time.now_ms()
             if isinstance(usage, Frequency):
@@ -179,7 +181,7 @@ class Evictor:
     def _evict(self, replica: Replica, held_bytes: int, excess: int) -> bool:
         """Proposes the eviction of about `excess` bytes of keys. Returns False if there is no victim."""
         shard, db = replica.shard.id, replica.machine.db
-        if shard in self._evicting or replica.cleanup.is_removing or replica.proposer.group is None:
+        if shard in self._evicting or replica.cleanup.is_removing or replica.handle.group is None:
             return True
         bytes_per_key = max(KEY_BYTES, held_bytes // max(1, len(db.engine)))
         keys = victims(db, self._policy, min(VICTIMS_MAX, -(-excess // bytes_per_key)), self._samples, self._rng)
@@ -188,7 +190,7 @@ class Evictor:
             self._evicting.add(shard)
             removal = InternalBatch()
             removal.completed.add_done_callback(lambda _: self._on_evicted(replica, removal.replies[0]))
-            replica.proposer.write(removal, 0, [EVICT_OP, *keys])
+            replica.handle.write(removal, 0, [EVICT_OP, *keys])
         return bool(keys)
 
     def _on_evicted(self, replica: Replica, outcome: Reply) -> None:
@@ -209,9 +211,9 @@ class Evictor:
                 self._broadcast(ShardFull(shard, full).wire())
         self._full = full
         own = {replica.shard.id for replica in self._replicas} if full else set()
-        for proposer in self._proposers:
-            refuse = proposer.shard in own or proposer.shard in self._announced_full
-            proposer.refuse("memory", _FULL if refuse else None)
+        for handle in self._handles:
+            refuse = handle.shard in own or handle.shard in self._announced_full
+            handle.refuse("memory", _FULL if refuse else None)
 
     def _expire_announcements(self) -> None:
         """Expires `ShardFull` announcements that were not repeated: the leader is gone, or the shard is not full."""

@@ -1,7 +1,7 @@
 """Time slices on the event loop, so that one client's pipeline cannot starve the others.
 
 A command always runs to completion, but one client's pipeline runs for at most `SHARE_S` at a time. Once all clients
-together have used `TURN_S` of a loop iteration, no further client starts. The remaining commands wait for the next
+together have used `ITERATION_S` of a loop iteration, no further client starts. The remaining commands wait for the next
 iteration in FIFO order, and their connections are not read meanwhile. Other clients can therefore interleave with a
 long pipeline but never with a short one, however many clients there are.
 """
@@ -17,7 +17,7 @@ from respkv.server.clients.flow_control import YIELDED
 
 FOREVER: Final = float("inf")
 SHARE_S: Final = 0.002
-TURN_S: Final = 0.02
+ITERATION_S: Final = 0.02
 
 
 class TimeSlices:
@@ -37,18 +37,18 @@ class TimeSlices:
 
         The client gets a full time slice, or none if the iteration's budget is spent.
         """
-        return now + SHARE_S if self.spent_s < TURN_S else now
+        return now + SHARE_S if self.spent_s < ITERATION_S else now
 
     def defer_commands(self, connection: Connection) -> None:
         """Defers the connection's remaining commands to a later loop iteration."""
         self._waiting.append(connection)
         self._wake()
 
-    def begin_turn(self, fault: Callable[[Connection, Exception], None]) -> None:
+    def begin_iteration(self, fault: Callable[[Connection, Exception], None]) -> None:
         """Resumes deferred connections. `fault` is called with any exception that escapes a client's commands."""
         self.spent_s = 0.0
         for _ in range(len(self._waiting)):
-            if self.spent_s >= TURN_S:
+            if self.spent_s >= ITERATION_S:
                 break
             connection = self._waiting.popleft()
             try:
@@ -56,6 +56,6 @@ class TimeSlices:
             except Exception as error:  # noqa: BLE001 - a bug must close only this client's connection
                 fault(connection, error)
 
-    def end_turn(self) -> None:
+    def end_iteration(self) -> None:
         if self._waiting:
             self._wake()

@@ -61,7 +61,7 @@ def clients_max(config: Config, data_files: int) -> int:
     return max(CLIENTS_MIN, left - min(_needed(config, data_files)[1], left // 2))
 
 
-def has_room(config: Config, data_files: int) -> bool:
+def has_capacity(config: Config, data_files: int) -> bool:
     """Returns whether the budget allows more data files than `data_files`."""
     return _available_to_clients(config, data_files) >= CLIENTS_MIN
 

@@ -16,12 +16,12 @@ from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.config import Config, Live
 from respkv.server.limits import fd_budget
-from respkv.shard.pipeline.admission import Refusal
+from respkv.shard.pipeline.admission import Restriction
 from respkv.shard.replica.replica import Replica
 
 log = structlog.get_logger()
 
-_FULL: Final = Refusal(errors.misconf("more data files need a higher 'ulimit -n'"), Growth.ADDS)
+_FULL: Final = Restriction(errors.misconf("more data files need a higher 'ulimit -n'"), Growth.ADDS)
 
 
 class ConnectionLimit:
@@ -34,24 +34,24 @@ class ConnectionLimit:
         self._full = False
         live.guard(self._check)
         live.watch(self._on_config_change)
-        self.look()
+        self.poll()
         if self._effective < self._configured:
             counts = {"wanted": self._configured, "maxclients": self._effective, "open_files_max": fd_budget.allowed()}
             log.warning("maxclients_reduced", **counts, hint="increase 'ulimit -n'")
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Recomputes the limit. Call several times per second, as data files are created and merged."""
         config, data_files = self._live.config, self._count_data_files()
         limit = min(self._configured, fd_budget.clients_max(config, data_files))
         if limit != config.maxclients:
             self._effective = limit
             self._live.adapt(dataclasses.replace(config, maxclients=limit))
-        full = not fd_budget.has_room(config, data_files)
+        full = not fd_budget.has_capacity(config, data_files)
         if full is not self._full:
             self._full = full
             log.warning("too_many_data_files" if full else "data_files_have_room_again", data_files=data_files)
             for replica in self._replicas:
-                replica.proposer.refuse("files", _FULL if full else None)
+                replica.handle.refuse("files", _FULL if full else None)
 
     def _count_data_files(self) -> int:
         return sum(replica.engine.file_count for replica in self._replicas)

@@ -86,7 +86,7 @@ class Pause:
 
     # -- cluster-wide pauses
 
-    def tell(self, milliseconds: int, *, everything: bool, done: Callable[[list[Response]], None]) -> None:
+    def broadcast(self, milliseconds: int, *, everything: bool, done: Callable[[list[Response]], None]) -> None:
         """Asks all connected peers to pause for `milliseconds`; 0 ends their pause."""
         self._peer_messages.request_all(
             lambda request: PauseRequest(0, request, milliseconds, everything), done, timeout_s=_PEER_TIMEOUT_S

@@ -51,7 +51,7 @@ _SHARD: tuple[tuple[str, str, Callable[[Replica], int]], ...] = (
     ),
     ("shard_keys", "Keys, including expired keys not yet removed.", lambda replica: len(replica.engine)),
     ("shard_bytes", "Size of the data files.", lambda replica: replica.engine.file_bytes),
-    ("shard_pending_bytes", "Bytes of client writes in flight.", lambda replica: replica.proposer.pending_bytes),
+    ("shard_pending_bytes", "Bytes of client writes in flight.", lambda replica: replica.handle.pending_bytes),
 )
 
 

@@ -232,9 +232,9 @@ def stats(server: MetricSources) -> Fields:
         "sync_full": 0,
         "sync_partial_ok": 0,
         "sync_partial_err": 0,
-        "expired_keys": sum(proposer.expired for proposer in server.proposers),
+        "expired_keys": sum(handle.expired for handle in server.handles),
         "expired_stale_perc": f"{_stale_percent(server):.2f}",
-        "expired_time_cap_reached_count": sum(proposer.expiry_limit_hits for proposer in server.proposers),
+        "expired_time_cap_reached_count": sum(handle.expiry_limit_hits for handle in server.handles),
         "expire_cycle_cpu_milliseconds": int(counted.expire_s * 1000),
         "evicted_keys": server.evictor.evicted,
         "evicted_clients": server.client_limits.evicted,
@@ -341,7 +341,7 @@ def latencystats(server: MetricSources) -> Fields:
 
 
 def keyspace(server: MetricSources, *, cluster_view: bool) -> Fields:
-    led = [replica for replica in server.replicas if replica.proposer.leads]
+    led = [replica for replica in server.replicas if replica.handle.leads]
     replicas = led if cluster_view and led else server.replicas
     for replica in replicas:
         replica.machine.update_read_time()

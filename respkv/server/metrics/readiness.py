@@ -37,10 +37,10 @@ _CLUSTER_DOWN: Final = errors.cluster_down().text.partition(" ")[0]
 class _LeaderContact(DiscardingCaller):
     """Tracks when this node last had evidence of one shard's leader. It is the caller of its own probe reads."""
 
-    def __init__(self, shard: Shard, proposer: ShardHandle, node: str, links: Container[str], timeout_s: float) -> None:
+    def __init__(self, shard: Shard, handle: ShardHandle, node: str, links: Container[str], timeout_s: float) -> None:
         super().__init__()
         self._shard = shard
-        self._proposer = proposer
+        self._handle = handle
         self._node = node
         self._links = links
         self._timeout_s = timeout_s
@@ -51,7 +51,7 @@ class _LeaderContact(DiscardingCaller):
             self._seen_at = now
         elif self._needs_probe() and not self.pending and now - self._probed_at >= self._timeout_s:
             self._probed_at = now
-            self._proposer.read(self, 0, [b"DBSIZE"])
+            self._handle.read(self, 0, [b"DBSIZE"])
 
     def put(self, token: int, value: Reply) -> None:
         if not (isinstance(value, RespError) and value.text.startswith(_CLUSTER_DOWN)):
@@ -71,7 +71,7 @@ class _LeaderContact(DiscardingCaller):
 
         A node without a replica only guesses the leader. Its next guess must not make it ready without new evidence.
         """
-        shard, leader = self._shard, self._proposer.leader()
+        shard, leader = self._shard, self._handle.leader()
         reachable = sum(name == self._node or name in self._links for name in shard.replicas)
         if 2 * reachable > len(shard.replicas) or (leader is not None and leader[0] in self._links):
             return None
@@ -79,7 +79,7 @@ class _LeaderContact(DiscardingCaller):
         return f"cut off from the majority of shard {shard.id}: reaches {reachable} of {len(shard.replicas)} replicas"
 
     def _replica_has_leader(self) -> bool:
-        group = self._proposer.group
+        group = self._handle.group
         if group is None or not group.votes:
             return False
         if group.leader:
@@ -88,7 +88,7 @@ class _LeaderContact(DiscardingCaller):
 
     def _needs_probe(self) -> bool:
         """Only voters run an election timer, so other nodes have to ask the leader."""
-        group = self._proposer.group
+        group = self._handle.group
         return group is None or (not group.votes and group.leader_id is not None)
 
 
@@ -106,14 +106,14 @@ class Readiness:
         self,
         config: Config,
         shards: Sequence[Shard],
-        proposers: Sequence[ShardHandle],
+        handles: Sequence[ShardHandle],
         links: Container[str],
         access: Access,
     ) -> None:
         self.phase: str | None = "starting"
         self._access = access
         timeout_s = config.election_timeout_ms / 1000
-        self._contacts = [_LeaderContact(shard, proposers[shard.id], config.node, links, timeout_s) for shard in shards]
+        self._contacts = [_LeaderContact(shard, handles[shard.id], config.node, links, timeout_s) for shard in shards]
 
     def tick(self) -> None:
         """Collects evidence of leaders; to be called about ten times per second."""

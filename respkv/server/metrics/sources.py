@@ -36,7 +36,7 @@ class MetricSources(Protocol):
     journal: Journal
     pause: Pause
     peers: Peers
-    proposers: list[ShardHandle]
+    handles: list[ShardHandle]
     readiness: Readiness
     replicas: list[Replica]
     router: SlotRouter

@@ -56,7 +56,7 @@ class Timekeeper:
         self.exact = False
         self.slow_s = 0.0
         self.running: Spec | None = None  # the admitted command that the general path is executing
-        self.elsewhere = False  # whether that is a data command that involves a shard led by another node
+        self.is_remote = False  # whether that is a data command that involves a shard led by another node
         self._slowlog_s = _NEVER
         self._latency_s = _NEVER
         self._logged_at = -_NEVER
@@ -86,9 +86,9 @@ class Timekeeper:
         spec = self.running
         if spec is None:
             return
-        elsewhere, self.elsewhere = self.elsewhere, False
+        is_remote, self.is_remote = self.is_remote, False
         self.stats.ran(spec, seconds)
-        if seconds >= self.slow_s and (elsewhere or not (later and spec.kind == "data")):
+        if seconds >= self.slow_s and (is_remote or not (later and spec.kind == "data")):
             self._record_slow(connection, spec, args, seconds)
 
     def took(self, connection: Connection, spec: Spec, args: Sequence[bytes], seconds: float) -> None:

@@ -14,17 +14,17 @@ from respkv.reply import RespError
 from respkv.shard.pipeline.batcher import ClientBatch, Sink
 from respkv.shard.protocol.operations import growth_of
 from respkv.shard.protocol.runs import Ops, Run
-from respkv.shard.state.refusal import Refusal
+from respkv.shard.state.restriction import Restriction
 
-__all__ = ["Refusal", "Resource", "growth_of_runs", "reduce", "strictest"]
+__all__ = ["Restriction", "Resource", "growth_of_runs", "reduce", "strictest"]
 
 Resource = Literal["disk", "files", "memory", "shard"]
 """What can cause writes to be refused. "shard" means that a script keeps the shard busy."""
 
 
-def strictest(refusals: Iterable[Refusal | None]) -> Refusal | None:
+def strictest(restrictions: Iterable[Restriction | None]) -> Restriction | None:
     """Returns the refusal that rejects the most commands. The first one wins a tie."""
-    return min(filter(None, refusals), key=lambda refusal: refusal.least, default=None)
+    return min(filter(None, restrictions), key=lambda restriction: restriction.least, default=None)
 
 
 def growth_of_runs(runs: Iterable[Run]) -> Growth:

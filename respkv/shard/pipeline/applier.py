@@ -25,7 +25,7 @@ class Applier:
         self,
         node: str,
         state: LocalState,
-        outcomes: InFlightBatches,
+        inflight: InFlightBatches,
         blocked: BlockedClients,
         *,
         wake: Callable[[], None],
@@ -34,10 +34,10 @@ class Applier:
     ) -> None:
         self._state = state
         self._node = node
-        self._outcomes = outcomes
+        self._inflight = inflight
         self._blocked = blocked
         self._wake = wake
-        self._long_apply = ChunkedApplier(offload, wake, fatal)
+        self._chunked_applier = ChunkedApplier(offload, wake, fatal)
         self._term = 0  # of the last applied entry
         self._decoded: dict[int, tuple[bytes, Entry]] = {}
 
@@ -51,13 +51,13 @@ class Applier:
         """Applies a committed entry. The Raft group calls this in log order. Any exception is fatal to the node."""
         machine = self._state.writer
         assert machine is not None
-        proposal = self._outcomes.proposal_at(index, term)
+        proposal = self._inflight.proposal_at(index, term)
         cached = self._decoded.pop(index, None)
         if command[0] != 0:
             machine.apply_nothing(index, term)
         elif proposal is not None and proposal.columns is not None:
             machine.apply(index, term, proposal.now_ms, proposal.columns, proposal.result)
-            self._outcomes.settle_proposal(proposal)
+            self._inflight.settle_proposal(proposal)
             self._blocked.applied(proposal.result)
         elif is_entry(command):
             known = cached is not None and cached[0] is command
@@ -68,23 +68,23 @@ class Applier:
             legacy.apply(machine, index, term, memoryview(command)[1:])
         self._note_term(term)
 
-    def apply_long(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
+    def apply_chunked(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
         """Applies the next slice of a chunked entry, and returns whether the entry is now fully applied."""
         machine = self._state.writer
         assert machine is not None
         if is_legacy(head):
-            if not self._long_apply.advance(lambda: legacy.apply_in_slices(machine, index, term, head, body)):
+            if not self._chunked_applier.advance(lambda: legacy.apply_in_slices(machine, index, term, head, body)):
                 return False
         else:
             entry = decode_entry(b"\0" + head)
-            proposal = self._outcomes.proposals.get(index)
+            proposal = self._inflight.proposals.get(index)
             result = proposal.result if proposal is not None and proposal.term == term else None
             columns = columns_of(entry.writes)
-            if not self._long_apply.advance(
+            if not self._chunked_applier.advance(
                 lambda: machine.apply_in_slices(index, term, entry.now_ms, columns, body, result)
             ):
                 return False
-            self._applied(entry, self._outcomes.proposal_at(index, term))
+            self._applied(entry, self._inflight.proposal_at(index, term))
         self._note_term(term)
         self._wake()
         return True
@@ -92,22 +92,22 @@ class Applier:
     def _applied(self, entry: Entry, proposal: Proposal | None) -> None:
         """Delivers the outcomes in an applied entry to the clients of this node that wait for them."""
         if proposal is not None:
-            self._outcomes.settle_proposal(proposal)
+            self._inflight.settle_proposal(proposal)
             self._blocked.applied(proposal.result)
             return
         for origin in entry.origins:
             if origin.request < 0:
                 self._blocked.record_served(origin)
-            elif origin.node == self._node and origin.request in self._outcomes.forwards:
-                self._outcomes.settle_forwarded(origin.request, origin.replies)
+            elif origin.node == self._node and origin.request in self._inflight.forwards:
+                self._inflight.settle_forwarded(origin.request, origin.replies)
 
     def _note_term(self, term: int) -> None:
         if term > self._term:
             self._term = term
-            self._outcomes.resolve_older(term)
+            self._inflight.resolve_older(term)
             if self._blocked and self._state.writer is not None:
                 self._blocked.register_again()
 
     def abort(self) -> None:
         """Stops applying a chunked entry, because the storage engine is about to be closed."""
-        self._long_apply.drop()
+        self._chunked_applier.drop()

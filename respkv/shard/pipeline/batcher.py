@@ -12,7 +12,7 @@ from itertools import repeat
 from typing import Any
 
 from respkv.reply import Reply, RespError
-from respkv.shard.protocol.large_values import LONG_BYTES, split_columns
+from respkv.shard.protocol.large_values import LARGE_BYTES, split_columns
 from respkv.shard.protocol.runs import Ops, Puts, Run
 from respkv.storage.record import encode_puts
 
@@ -24,15 +24,15 @@ class Caller:
 
     Attributes:
         pending: the number of unfinished batches and reads. `done` is called when it reaches zero.
-        proposers: the handles of the shards that hold writes of this caller.
+        handles: the handles of the shards that hold writes of this caller.
         size: the size of its commands in bytes, for back-pressure.
     """
 
-    __slots__ = ("pending", "proposers", "size")
+    __slots__ = ("handles", "pending", "size")
 
     def __init__(self, size: int = 0) -> None:
         self.pending = 0
-        self.proposers: list[Any] = []
+        self.handles: list[Any] = []
         self.size = size
 
     @property
@@ -186,7 +186,7 @@ class Batcher:
     directly. Their provisional reply is the object `ok`. All other commands go through `write`.
 
     `on_first_write` is called when a new batch is opened. `owner` is an opaque value that is added to
-    `Caller.proposers`, so that the server can tell which shards hold writes of a caller.
+    `Caller.handles`, so that the server can tell which shards hold writes of a caller.
     """
 
     def __init__(
@@ -210,7 +210,7 @@ class Batcher:
         self._since = 0.0
 
     @property
-    def gathered(self) -> int:
+    def batched(self) -> int:
         """The approximate number of writes in the open batch."""
         return len(self.keys) + len(self._sinks)
 
@@ -238,7 +238,7 @@ class Batcher:
             self._on_first_write()
         self.caller = caller
         caller.pending += 1
-        caller.proposers.append(self.owner)
+        caller.handles.append(self.owner)
         self.callers.append(caller)
         self.size += caller.size
 
@@ -269,7 +269,7 @@ class Batcher:
         slots, keys, values = self.slots, self.keys, self.values
         self.slots, self.keys, self.values = [], [], []
         self._ops = None
-        if max(map(len, values)) < LONG_BYTES:
+        if max(map(len, values)) < LARGE_BYTES:
             self._runs.append(Puts(slots, keys, *encode_puts(keys, values)))
             return
         runs, body = split_columns(slots, keys, values)

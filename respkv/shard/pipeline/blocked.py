@@ -205,7 +205,7 @@ class BlockedClients:
         return True
 
     def _on_withdraw_failed(self, blocked: BlockedClient, error: RespError) -> None:
-        if errors.is_refusal(error):  # the leader is alive, and will know whether the client was served
+        if errors.is_admission_error(error):  # the leader is alive, and will know whether the client was served
             self._withdraw(blocked)
             return
         blocked.is_withdrawing = False
@@ -245,7 +245,7 @@ class BlockedClients:
         """Restores elements that were popped for an abandoned client. Retries if that was certainly not applied."""
 
         def on_failure(error: RespError) -> None:
-            if errors.is_refusal(error):  # this can last for hours, and retrying at once would be a busy loop
+            if errors.is_admission_error(error):  # this can last for hours, and retrying at once would be a busy loop
                 self._refused_restores.append(command)
             elif error.text.startswith("CLUSTERDOWN "):
                 self._restore(command)

@@ -42,7 +42,7 @@ class ForwardClient:
         self,
         shard: int,
         batcher: Batcher,
-        outcomes: InFlightBatches,
+        inflight: InFlightBatches,
         reads: Reads,
         leadership: LeaderHint,
         *,
@@ -50,7 +50,7 @@ class ForwardClient:
     ) -> None:
         self._shard = shard
         self._batcher = batcher
-        self._outcomes = outcomes
+        self._inflight = inflight
         self._reads = reads
         self._leadership = leadership
         self._send = send
@@ -63,7 +63,7 @@ class ForwardClient:
         if leader is None or leader[0] == node:
             return
         name, term = leader
-        while (self._batcher.callers or self._outcomes.queue) and self._may_forward(term):
+        while (self._batcher.callers or self._inflight.queue) and self._may_forward(term):
             if not self._forward_batch(name, term):
                 return
         if self._reads:
@@ -75,15 +75,15 @@ class ForwardClient:
         """Whether another batch may be sent. A full leader gets one at a time, so none overtakes a reduced batch's
         retry.
         """
-        in_flight = sum([batch.delays_later_writes for batch in self._outcomes.forwards.values()])
+        in_flight = sum([batch.delays_later_writes for batch in self._inflight.forwards.values()])
         if in_flight and self._leader_is_full:
             return False
-        return self._outcomes.has_room(term, in_flight, self._batcher.size)
+        return self._inflight.has_capacity(term, in_flight, self._batcher.size)
 
     def _forward_batch(self, name: str, term: int) -> bool:
-        outcomes = self._outcomes
-        outcomes.close(self._batcher)
-        batch = outcomes.queue[0]
+        inflight = self._inflight
+        inflight.close(self._batcher)
+        batch = inflight.queue[0]
         self._limit_scripts(batch)
         self._reads.join_pending_reads(batch)
         self._request += 1
@@ -92,10 +92,10 @@ class ForwardClient:
         if not self._send(name, message.wire()):
             self._leadership.no_leader_at(name)
             return False
-        del outcomes.queue[0]
+        del inflight.queue[0]
         batch.term, batch.target = term, name
         batch.outcome_only_at_target = not self._leadership.has_replica
-        outcomes.forwards[self._request] = batch
+        inflight.forwards[self._request] = batch
         return True
 
     def _limit_scripts(self, batch: ClientBatch) -> None:
@@ -105,34 +105,34 @@ class ForwardClient:
             positions = [position for position, args in enumerate(commands) if runs_scripts(args)]
             if len(positions) > SCRIPTS_MAX:
                 deadline = batch.deadline + self._batcher.timeout_s
-                self._outcomes.queue.insert(1, batch.cut(positions[SCRIPTS_MAX], deadline))
+                self._inflight.queue.insert(1, batch.cut(positions[SCRIPTS_MAX], deadline))
 
     def on_response(self, response: ForwardResponse) -> None:
         """Handles the leader's response. Raises BadMessage, without changing anything, if it is invalid."""
-        outcomes, request, status, content = self._outcomes, response.request, response.status, response.content
+        inflight, request, status, content = self._inflight, response.request, response.status, response.content
         if response.parts:
             attach_parts(content, response.parts)
-        batch = outcomes.forwards.get(request)
+        batch = inflight.forwards.get(request)
         if batch is None:
             return
         if status == APPLIED:
             require_count(content, len(batch.sinks))
-        del outcomes.forwards[request]
+        del inflight.forwards[request]
         if status != REFUSED:
-            outcomes.forbid_retries_before(batch)
+            inflight.forbid_retries_before(batch)
         if status == APPLIED:
             if self._leader_is_full:
                 self._leader_is_full = growth_of_runs(batch.runs) is not Growth.ADDS
-            outcomes.settle(batch, content)
+            inflight.settle(batch, content)
         elif status == REFUSED:
             self._leadership.refused(batch.target, content)
-            outcomes.requeue([batch])
+            inflight.requeue([batch])
         else:
             self._on_failed(batch, content)
 
     def on_delayed(self, delayed: Delayed) -> None:
         """Extends the deadline of a forwarded batch whose response is delayed."""
-        batch = self._outcomes.forwards.get(delayed.request)
+        batch = self._inflight.forwards.get(delayed.request)
         if batch is not None:
             batch.deadline = self._batcher.later(batch.deadline, delayed.value_bytes)
             batch.is_delayed = True
@@ -145,15 +145,15 @@ class ForwardClient:
         """
         if errors.is_misconf(error):
             self._leader_is_full = True
-            if not self._outcomes.forwards and reduce(batch, error):
-                self._outcomes.requeue([batch])
+            if not self._inflight.forwards and reduce(batch, error):
+                self._inflight.requeue([batch])
                 return
-        self._outcomes.fail(batch, error)
+        self._inflight.fail(batch, error)
 
     def link_lost(self, peer: str) -> None:
         """Handles a broken link to `peer`, which may or may not have executed the requests that it was sent."""
         self._reads.link_lost(peer)
-        for batch in self._outcomes.forwards.values():
+        for batch in self._inflight.forwards.values():
             batch.link_lost = batch.link_lost or batch.target == peer
-        self._outcomes.fail_unknowable()
+        self._inflight.fail_unknowable()
         self._leadership.no_leader_at(peer)

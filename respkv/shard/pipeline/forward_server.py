@@ -13,7 +13,7 @@ from respkv.cluster.frames import Parts
 from respkv.cluster.slots import slot_of
 from respkv.reply import LargeBulk, RespError
 from respkv.reply_limit import SCALARS, backlog_full, is_large, overflows, size_of
-from respkv.shard.pipeline.admission import Refusal, Resource, growth_of_runs, strictest
+from respkv.shard.pipeline.admission import Resource, Restriction, growth_of_runs, strictest
 from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, Caller, Sink, finish
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import InFlightBatches
@@ -138,20 +138,20 @@ class ForwardServer:
     def __init__(
         self,
         batcher: Batcher,
-        outcomes: InFlightBatches,
+        inflight: InFlightBatches,
         reads: Reads,
         state: LocalState,
         responder: Responder,
-        refusals: Mapping[Resource, Refusal | None],
+        restrictions: Mapping[Resource, Restriction | None],
     ) -> None:
         self.counts: Counter[str] = Counter()
         self._batcher = batcher
-        self._outcomes = outcomes
+        self._inflight = inflight
         self._reads = reads
         self._state = state
         self._responder = responder
         self._leadership, _, self._send = responder
-        self._refusals = refusals
+        self._restrictions = restrictions
 
     def on_forward(self, peer: str, message: Forward) -> None:
         """Queues a forwarded batch. Raises BadMessage, without changing anything, if it is invalid."""
@@ -164,9 +164,11 @@ class ForwardServer:
         body = message.body if isinstance(message, ForwardLarge) else []
         runs = checked_runs(message.runs, body, machine.can_run)
         # The forwarding node checks `maxmemory` itself. All other limits are known only here.
-        refusal = strictest(refusal for resource, refusal in self._refusals.items() if resource != "memory")
-        if refusal is not None and growth_of_runs(runs) >= refusal.least:
-            self._send(peer, ForwardResponse(self._leadership.shard, request, FAILED, refusal.error).wire())
+        restriction = strictest(
+            restriction for resource, restriction in self._restrictions.items() if resource != "memory"
+        )
+        if restriction is not None and growth_of_runs(runs) >= restriction.least:
+            self._send(peer, ForwardResponse(self._leadership.shard, request, FAILED, restriction.error).wire())
             return
         self.counts[peer] += count_commands(runs)
         count, size = count_ops(runs), len(message.runs) + sum(map(len, body))
@@ -176,8 +178,8 @@ class ForwardServer:
         sinks: list[Sink] = [(caller, token) for token in range(count)]
         batch = batcher.batch(runs, sinks, [caller], body, size, batcher.now())
         batch.origin, batch.request, batch.term = peer, request, self._leadership.term
-        self._outcomes.close(batcher)
-        self._outcomes.add(batch)
+        self._inflight.close(batcher)
+        self._inflight.add(batch)
 
     def on_read(self, peer: str, message: ReadRequest) -> None:
         """Serves forwarded reads. Raises BadMessage, without changing anything, if they are invalid."""
@@ -193,7 +195,7 @@ class ForwardServer:
             if caller.value_bytes > REPLY_BYTES_MAX:
                 caller.cut(token)
                 break
-            if caller.proposers:  # an earlier read needs a log entry, and this one must not overtake it
+            if caller.handles:  # an earlier read needs a log entry, and this one must not overtake it
                 self._batcher.write(caller, token, args)
             elif (value := self._plain_value(args)) is not False:
                 caller.put(token, value)

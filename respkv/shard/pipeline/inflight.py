@@ -90,14 +90,14 @@ class InFlightBatches:
             self.add(batcher.seal())
 
     @property
-    def owes(self) -> bool:
+    def has_pending_responses(self) -> bool:
         """Whether another node waits for an outcome that this node may still learn."""
         if self._leadership.leader() is None:
             return False
         proposed = [batch for proposal in self.proposals.values() for batch in proposal.batches]
         return any(batch.origin is not None for batch in self.queue + proposed)
 
-    def has_room(self, term: int, in_flight: int, gathered_bytes: int) -> bool:
+    def has_capacity(self, term: int, in_flight: int, batched_bytes: int) -> bool:
         """Whether another batch may go to the leader of `term` while `in_flight` batches await their outcome.
 
         At least as many bytes must be waiting as are in flight, because an entry has a high fixed cost.
@@ -106,9 +106,9 @@ class InFlightBatches:
             return False
         if in_flight == 0:
             return True
-        waiting = gathered_bytes + sum(batch.size for batch in self.queue)
+        waiting = batched_bytes + sum(batch.size for batch in self.queue)
         slow = sum(batch.size for batch in self.forwards.values() if not batch.delays_later_writes)
-        return 2 * waiting >= self.pending_bytes + gathered_bytes - slow
+        return 2 * waiting >= self.pending_bytes + batched_bytes - slow
 
     def _older_in_flight(self, term: int) -> bool:
         """Whether a batch of another term is still in flight. Later batches must not overtake it."""

@@ -18,7 +18,7 @@ from respkv.commands.core.table import Growth
 from respkv.keyspace.changes import Changes
 from respkv.raft.group import Group
 from respkv.reply import RespError
-from respkv.shard.pipeline.admission import Refusal
+from respkv.shard.pipeline.admission import Restriction
 from respkv.shard.pipeline.backlog import RunBudget
 from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, ClientBatch, replace_command
 from respkv.shard.pipeline.hooks import ServerHooks
@@ -26,7 +26,7 @@ from respkv.shard.pipeline.inflight import InFlightBatches, Proposal
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.pipeline.reads import Reads
 from respkv.shard.protocol.entry import Origin, columns_of, encode_entry, encode_replies, written
-from respkv.shard.protocol.large_values import LONG_BYTES, in_chunks
+from respkv.shard.protocol.large_values import LARGE_BYTES, in_chunks
 from respkv.shard.protocol.operations import REFUSED_OP
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.executor import CommandAborted, CommandHitCorruption, Result
@@ -36,14 +36,14 @@ from respkv.storage.batch import Columns
 from respkv.storage.errors import Damaged
 
 ENTRY_BYTES_MAX = 16 << 20  # an entry takes no further batch beyond this size; a single batch may exceed it
-PATIENCE_S = 5  # election timeout extension: a slow command or its reply may block the loop this long
+ELECTION_EXTENSION_S = 5  # election timeout extension: a slow command or its reply may block the loop this long
 NOTIFY_AFTER_S = 0.1  # forwarding nodes learn of a slow run after this long, and then once a second
 HELD_BYTES_MAX = 64 << 10  # a batch of this size is proposed without waiting for more writes
 
 
 def _propose_changes(group: Group, now_ms: int, origins: list[Origin], changes: Changes) -> tuple[int, Columns | None]:
     """Proposes the records of a run. Returns the entry's index and its columns, or None for them if it is chunked."""
-    if changes.value_bytes <= LONG_BYTES:
+    if changes.value_bytes <= LARGE_BYTES:
         columns = changes.batch.columns()
         return group.propose(encode_entry(now_ms, origins, [written(columns)])), columns
     columns, body = in_chunks(*changes.batch.in_parts())
@@ -71,7 +71,7 @@ class LeaderRole:
         self,
         group: Group,
         batcher: Batcher,
-        outcomes: InFlightBatches,
+        inflight: InFlightBatches,
         reads: Reads,
         state: LocalState,
         *,
@@ -79,12 +79,12 @@ class LeaderRole:
         pace: BatchPacer,
         is_replicated: bool,
         wake: Callable[[], None],
-        set_busy: Callable[[Refusal | None], None],
+        set_busy: Callable[[Restriction | None], None],
     ) -> None:
         self.proposed = 0
         self._group = group
         self._batcher = batcher
-        self._outcomes = outcomes
+        self._inflight = inflight
         self._reads = reads
         self._state = state
         self._hooks = hooks
@@ -100,7 +100,7 @@ class LeaderRole:
 
     def pump(self) -> bool:
         """Proposes waiting batches and serves reads, once per loop iteration. Returns whether this node leads."""
-        group, batcher, outcomes, reads = self._group, self._batcher, self._outcomes, self._reads
+        group, batcher, inflight, reads = self._group, self._batcher, self._inflight, self._reads
         self._follow_role()
         if not group.leader:
             return False
@@ -108,15 +108,15 @@ class LeaderRole:
             reads.serve(group)
             group.feed()
             return True
-        if batcher.callers and not (outcomes.proposals or reads) and self._holds_batch():
+        if batcher.callers and not (inflight.proposals or reads) and self._holds_batch():
             return True  # there is nothing else to do
         group.move_commit()
         if not self._acknowledge():
             group.apply_committed()
         if reads:
             reads.serve(group)
-        if (batcher.callers or outcomes.queue) and group.transferring is None and self._may_propose():
-            outcomes.close(batcher)
+        if (batcher.callers or inflight.queue) and group.transferring is None and self._may_propose():
+            inflight.close(batcher)
             self._propose()
         group.feed()
         return True
@@ -140,7 +140,7 @@ class LeaderRole:
             return
         self._led_in, self._needs_corrupt_record = leads_in, False
         self.abandon_run()
-        self._outcomes.refuse_stale(leads_in)
+        self._inflight.refuse_stale(leads_in)
         if group.leader:
             self._reads.recall()
         self._machine.reset_leader_state()
@@ -152,7 +152,7 @@ class LeaderRole:
         """
         if self._reads or self._machine.db.observer is not None or self._has_commands:
             return False
-        group, proposals = self._group, self._outcomes.proposals
+        group, proposals = self._group, self._inflight.proposals
         committed = range(max(group.applied, self._acknowledged) + 1, group.commit + 1)
         for index in committed:
             proposal = proposals.get(index)
@@ -162,13 +162,13 @@ class LeaderRole:
             self._acknowledged = group.commit
             group.promise(group.commit)
             for index in committed:
-                self._outcomes.settle_proposal(proposals[index])
+                self._inflight.settle_proposal(proposals[index])
         return True
 
     @property
     def _has_commands(self) -> bool:
         """Whether any waiting command needs execution, that is, is not a plain SET."""
-        return self._batcher.has_commands or any(not batch.is_plain for batch in self._outcomes.queue)
+        return self._batcher.has_commands or any(not batch.is_plain for batch in self._inflight.queue)
 
     def acknowledge_durable(self) -> None:
         """On a shard with one replica, acknowledges the entries synced since `pump`, within the same loop iteration."""
@@ -189,7 +189,7 @@ class LeaderRole:
         group = self._group
         if not group.leader or self._is_replicated or group.appending or self._running:
             return False
-        if self._batcher.callers or self._outcomes.queue or self._reads:
+        if self._batcher.callers or self._inflight.queue or self._reads:
             return False
         return group.commit == max(group.applied, self._acknowledged)
 
@@ -204,14 +204,14 @@ class LeaderRole:
             group.apply_committed()
         while group.applied < acknowledged:
             group.apply_committed()
-        if acknowledged and (self._batcher.callers or self._outcomes.queue):
+        if acknowledged and (self._batcher.callers or self._inflight.queue):
             self._wake()
 
     def _may_propose(self) -> bool:
         group = self._group
-        in_flight = sum(index > self._acknowledged for index in self._outcomes.proposals)
-        has_room = not group.appending and self._outcomes.has_room(group.term, in_flight, self._batcher.size)
-        if not has_room or self._holds_batch():
+        in_flight = sum(index > self._acknowledged for index in self._inflight.proposals)
+        has_capacity = not group.appending and self._inflight.has_capacity(group.term, in_flight, self._batcher.size)
+        if not has_capacity or self._holds_batch():
             return False
         return not (self._has_commands or self._reads) or self._may_run
 
@@ -222,18 +222,18 @@ class LeaderRole:
 
     def _holds_batch(self) -> bool:
         """Whether the open batch is held back to collect more writes. If so, schedules another loop iteration."""
-        if not self.pace.holds or self._outcomes.queue or self._batcher.size >= HELD_BYTES_MAX:
+        if not self.pace.holds or self._inflight.queue or self._batcher.size >= HELD_BYTES_MAX:
             return False
         self._wake()
         return True
 
     def _take(self) -> list[ClientBatch]:
         """Removes and returns the batches for the next entry."""
-        queue, size, count = self._outcomes.queue, 0, 0
+        queue, size, count = self._inflight.queue, 0, 0
         while count < len(queue) and (size < ENTRY_BYTES_MAX or count == 0):
             size += queue[count].size
             count += 1
-        batches, self._outcomes.queue = queue[:count], queue[count:]
+        batches, self._inflight.queue = queue[:count], queue[count:]
         return batches
 
     def _propose(self) -> None:
@@ -243,9 +243,9 @@ class LeaderRole:
             batches.insert(0, self._reads.as_batch())
         needs_run = any(not batch.is_plain or self._is_awaited(batch) for batch in batches)
         if needs_run and not self._may_run:
-            self._outcomes.queue = batches + self._outcomes.queue
+            self._inflight.queue = batches + self._inflight.queue
             return
-        now_ms = self._machine.stamp_ms()
+        now_ms = self._machine.next_timestamp_ms()
         if not needs_run:
             writes = [run for batch in batches for run in batch.runs]
             columns = columns_of(writes)
@@ -254,7 +254,7 @@ class LeaderRole:
         elif not self._machine.suspender.begin(partial(self._run_and_propose, now_ms, batches)):
             self._running = batches
             self._notify_at = self._batcher.now() + NOTIFY_AFTER_S
-            self._group.elections.extend_election_timeout(PATIENCE_S)
+            self._group.elections.extend_election_timeout(ELECTION_EXTENSION_S)
             self._state.read_from(self._machine.reader())
             self._on_suspended()
 
@@ -279,20 +279,20 @@ class LeaderRole:
         except Damaged:  # a patched string had to be read whole; without patches the next run finds the command
             self._machine.discard_run()
             self._machine.db.patches = False
-            self._outcomes.queue = batches + self._outcomes.queue
+            self._inflight.queue = batches + self._inflight.queue
             self._wake()
             return
         self._proposed(index, now_ms, batches, columns, result)
         if columns is None:  # a chunked entry needs more time to replicate
             seconds = self._batcher.timeout_s + result.changes.value_bytes / TRANSFER_BYTES_PER_S
-            self._outcomes.postpone(self._batcher.now() + seconds)
+            self._inflight.postpone(self._batcher.now() + seconds)
 
     def _proposed(
         self, index: int, now_ms: int, batches: list[ClientBatch], columns: Columns | None, result: Result | None
     ) -> None:
         for batch in batches:
             batch.term = self._group.term
-        self._outcomes.proposals[index] = Proposal(self._group.term, now_ms, batches, columns, result)
+        self._inflight.proposals[index] = Proposal(self._group.term, now_ms, batches, columns, result)
         self.proposed += 1
 
     def _resume(self) -> bool:
@@ -301,7 +301,7 @@ class LeaderRole:
             self._on_suspended()
             return False
         self._end_run()
-        self._outcomes.postpone(self._batcher.now() + self._batcher.timeout_s)
+        self._inflight.postpone(self._batcher.now() + self._batcher.timeout_s)
         return True
 
     def tick(self) -> None:
@@ -311,15 +311,15 @@ class LeaderRole:
             return
         script, busy_s = self._machine.scripts.running, self._machine.settings.busy_s
         if script is not None and 0 < busy_s <= script.seconds:
-            self._set_busy(Refusal(script.busy(), Growth.NONE))
-            self._outcomes.close(batcher)
-            self._outcomes.fail_queue(script.busy())
+            self._set_busy(Restriction(script.busy(), Growth.NONE))
+            self._inflight.close(batcher)
+            self._inflight.fail_queue(script.busy())
         batcher.restart_timeout()
-        self._outcomes.postpone(now + batcher.timeout_s)
+        self._inflight.postpone(now + batcher.timeout_s)
         if now >= self._notify_at:
             self._notify_at = now + 1
-            self._group.elections.extend_election_timeout(PATIENCE_S)
-            for caller in {caller for batch in self._running + self._outcomes.queue for caller in batch.callers}:
+            self._group.elections.extend_election_timeout(ELECTION_EXTENSION_S)
+            for caller in {caller for batch in self._running + self._inflight.queue for caller in batch.callers}:
                 caller.postpone()
 
     def _end_run(self) -> None:
@@ -336,7 +336,7 @@ class LeaderRole:
         self._machine.suspender.abandon()
         self._machine.discard_run()  # it may have been suspended after its last command, while encoding replies
         self._end_run()
-        self._outcomes.leader_lost(batches)
+        self._inflight.leader_lost(batches)
 
     def _run(self, now_ms: int, batches: list[ClientBatch]) -> Result | None:
         """Executes `batches` and stores their replies. Returns None if a command failed the run; they are then
@@ -386,8 +386,8 @@ class LeaderRole:
         del batches[at + 1 :]
         if count < len(batches[at].sinks):
             rest.insert(0, batches[at].cut(count, self._batcher.now() + self._batcher.timeout_s))
-        self._outcomes.queue = rest + self._outcomes.queue
-        self._outcomes.postpone(self._batcher.now() + self._batcher.timeout_s)  # the shard is making progress
+        self._inflight.queue = rest + self._inflight.queue
+        self._inflight.postpone(self._batcher.now() + self._batcher.timeout_s)  # the shard is making progress
         self._wake()
 
     def _on_corruption(self, batches: list[ClientBatch], damaged: CommandHitCorruption) -> None:
@@ -397,16 +397,16 @@ class LeaderRole:
         """
         if self._is_replicated:
             self._needs_corrupt_record = True
-            self._outcomes.queue = batches + self._outcomes.queue
+            self._inflight.queue = batches + self._inflight.queue
         else:
-            self._refuse(batches, damaged.position, errors.damaged(str(damaged.damage)))
+            self._refuse(batches, damaged.position, errors.damaged(str(damaged.corruption)))
 
     def _refuse(self, batches: list[ClientBatch], position: int, error: RespError) -> None:
         """Requeues the batches with an error in place of the command at `position`, and restarts their timeouts."""
         for batch in batches:
             batch.deadline = max(batch.deadline, self._batcher.now() + self._batcher.timeout_s)
         replace_command(batches, position, [REFUSED_OP, error.text.encode("utf-8", "surrogateescape")])
-        self._outcomes.queue = batches + self._outcomes.queue
+        self._inflight.queue = batches + self._inflight.queue
         self._wake()
 
     def _origins(self, batches: list[ClientBatch]) -> list[Origin]:

@@ -89,7 +89,7 @@ class LeaderChangeLog:
         self._seen_at = now
         self._missing = False
 
-    def look(self, group: Group, now: float) -> None:
+    def poll(self, group: Group, now: float) -> None:
         """Logs any change since the last call. Call it about once a second."""
         leader = group.leader_id
         if leader is not None and group.elections.prevotes is None:

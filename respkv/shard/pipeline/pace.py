@@ -2,7 +2,7 @@
 
 An entry has a high fixed cost. Clients that were answered together write again together, while the writes of the other
 clients are being replicated. Without a delay the two groups would alternate forever, each in a half-full entry. So a
-batch waits for an iteration that brings nothing new, for at most `PATIENCE_S`. It does not wait if it is already as
+batch waits for an iteration that brings nothing new, for at most `HOLD_MAX_S`. It does not wait if it is already as
 large as recent batches, except after `TRUSTED` such batches in a row, since each may be only one of the two groups.
 """
 
@@ -13,7 +13,7 @@ from typing import Final
 
 from respkv.raft.clock import Clock
 
-PATIENCE_S: Final = 0.0005
+HOLD_MAX_S: Final = 0.0005
 TRUSTED: Final = 15
 _NEW_WRITES_MIN: Final = 2  # an iteration that adds fewer writes than this counts as adding none
 
@@ -24,22 +24,22 @@ class BatchPacer:
     def __init__(self, now: Callable[[], float] = Clock.now) -> None:
         self.holds = False
         self._now = now
-        self._gathered = 0
+        self._batched = 0
         self._usual_size = 0  # the size of recent batches; decays slowly
         self._in_a_row = 0  # consecutive batches that were released because they had reached that size
         self._until = 0.0
 
-    def look(self, gathered: int) -> None:
+    def poll(self, batched: int) -> None:
         """Updates `holds`. Call it at the start of each loop iteration with the number of writes in open batches."""
-        complete = gathered >= self._usual_size > 0 and self._in_a_row < TRUSTED
-        if complete or gathered < self._gathered + _NEW_WRITES_MIN:
+        complete = batched >= self._usual_size > 0 and self._in_a_row < TRUSTED
+        if complete or batched < self._batched + _NEW_WRITES_MIN:
             self.holds = False
-            if gathered:
-                self._usual_size = max(gathered, self._usual_size - (self._usual_size >> 3))
+            if batched:
+                self._usual_size = max(batched, self._usual_size - (self._usual_size >> 3))
                 self._in_a_row = self._in_a_row + 1 if complete else 0
-        elif self._gathered:
+        elif self._batched:
             self.holds = self._now() < self._until
         else:
             self.holds = True
-            self._until = self._now() + PATIENCE_S
-        self._gathered = gathered if self.holds else 0
+            self._until = self._now() + HOLD_MAX_S
+        self._batched = batched if self.holds else 0

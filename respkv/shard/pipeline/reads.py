@@ -43,7 +43,7 @@ from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.local import LocalState
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.scripts import runs_scripts
-from respkv.storage.engine import LongRead
+from respkv.storage.engine import LargeValueReader
 from respkv.storage.errors import Damaged
 
 log = structlog.get_logger()
@@ -93,14 +93,14 @@ class LargeReads:
 
     def __init__(self, on_corruption: Callable[[Read, Damaged], None]) -> None:
         self._on_corruption = on_corruption
-        self._reads: deque[tuple[Read, LongRead]] = deque()
+        self._reads: deque[tuple[Read, LargeValueReader]] = deque()
         self._pieces: Iterator[bytes] = iter(())
         self._parts: list[bytes] = []
 
     def __bool__(self) -> bool:
         return bool(self._reads)
 
-    def add(self, read: Read, value: LongRead) -> None:
+    def add(self, read: Read, value: LargeValueReader) -> None:
         if not self._reads:
             self._pieces = iter(value)
         self._reads.append((read, value))
@@ -108,19 +108,19 @@ class LargeReads:
     def advance(self) -> None:
         """Reads the next pieces of the current value, and answers its GET once it is complete."""
         read, value = self._reads[0]
-        damage: Damaged | None = None
+        corruption: Damaged | None = None
         try:
             self._parts += islice(self._pieces, READ_PIECES)
         except Damaged as damaged:
-            damage = damaged
-        if damage is None and sum(map(len, self._parts)) < value.value_bytes:
+            corruption = damaged
+        if corruption is None and sum(map(len, self._parts)) < value.value_bytes:
             return
         parts, self._parts = self._parts, []
         self._reads.popleft()
         if self._reads:
             self._pieces = iter(self._reads[0][1])
-        if damage is not None:
-            self._on_corruption(read, damage)
+        if corruption is not None:
+            self._on_corruption(read, corruption)
         else:
             read.answer(LargeBulk(value.value_bytes, parts))
 
@@ -131,7 +131,7 @@ class Reads:
     def __init__(
         self,
         batcher: Batcher,
-        outcomes: InFlightBatches,
+        inflight: InFlightBatches,
         leadership: LeaderHint,
         state: LocalState,
         hooks: ServerHooks,
@@ -142,13 +142,13 @@ class Reads:
         self.waiting: list[Read] = []
         self.asked: _InFlight | None = None
         self._batcher = batcher
-        self._outcomes = outcomes
+        self._inflight = inflight
         self._leadership = leadership
         self._state = state
         self._hooks = hooks
         self._send = send
         self._wake = wake
-        self._long = LargeReads(self._on_corruption)
+        self._large_reads = LargeReads(self._on_corruption)
         self._asked_at = float("-inf")
 
     def __bool__(self) -> bool:
@@ -176,7 +176,7 @@ class Reads:
         self.waiting.append(self._read(caller, token, args))
         self._wake()
 
-    def add_long(self, caller: Caller, token: int, args: list[bytes], value: LongRead) -> None:
+    def add_large(self, caller: Caller, token: int, args: list[bytes], value: LargeValueReader) -> None:
         """Submits a GET whose large value has already been located."""
         caller.pending += 1
         self._start(self._read(caller, token, args), value)
@@ -184,11 +184,11 @@ class Reads:
     def _answer(self, read: Read, machine: Machine) -> bool:
         """Answers a read from the applied state, a large value in pieces. Returns False if it needs the log."""
         try:
-            long = machine.long_value(read.args)
-            if long is None:
+            large = machine.large_value(read.args)
+            if large is None:
                 read.answer(machine.read(read.args))
             else:
-                self._start(read, long)
+                self._start(read, large)
         except ReadNeedsLog:
             return False
         except Damaged as damaged:
@@ -200,9 +200,9 @@ class Reads:
             read.answer(errors.generic("internal error"))
         return True
 
-    def _start(self, read: Read, value: LongRead) -> None:
+    def _start(self, read: Read, value: LargeValueReader) -> None:
         read.caller.expect(value.value_bytes)
-        self._long.add(read, value)
+        self._large_reads.add(read, value)
         self._wake()
 
     def _on_corruption(self, read: Read, damaged: Damaged) -> None:
@@ -214,10 +214,10 @@ class Reads:
 
     # -- serving reads locally
 
-    def advance_long(self) -> None:
+    def advance_large(self) -> None:
         """Reads the next pieces of a large value, if one is being read."""
-        if self._long:
-            self._long.advance()
+        if self._large_reads:
+            self._large_reads.advance()
             self._wake()
 
     def serve(self, group: Group) -> None:
@@ -243,7 +243,7 @@ class Reads:
                 clients.add(read.caller.client)
                 need_log.append(read)
         if need_log:
-            self._outcomes.queue.insert(0, self._batch_of(need_log))
+            self._inflight.queue.insert(0, self._batch_of(need_log))
 
     def as_batch(self) -> ClientBatch:
         """Removes all waiting reads and returns them as a batch, to be executed with the next entry."""
@@ -252,7 +252,7 @@ class Reads:
 
     def _batch_of(self, reads: list[Read]) -> ClientBatch:
         for read in reads:  # later reads of the same connection wait for the batch, too
-            read.caller.proposers.append(self._batcher.owner)
+            read.caller.handles.append(self._batcher.owner)
         batch = ClientBatch([], [], [], self._batcher.ok, min(read.deadline for read in reads), 0)
         _prepend(batch, reads)
         return batch

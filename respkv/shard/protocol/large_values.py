@@ -1,6 +1,6 @@
 """Handles large values without ever copying one as a whole.
 
-A plain SET of `LONG_BYTES` or more becomes a `LargePut` run. The values of all such runs in a batch, as a list of
+A plain SET of `LARGE_BYTES` or more becomes a `LargePut` run. The values of all such runs in a batch, as a list of
 parts, are the batch's *body*. The body travels next to the runs and is written to the Raft log and to storage piece by
 piece.
 """
@@ -17,14 +17,14 @@ from respkv.raft.chunking import Body
 from respkv.reply import LargeBulk
 from respkv.shard.protocol.runs import LargePut, Puts, Run
 from respkv.storage.batch import Columns
-from respkv.storage.record import LongRecord, encode_puts
+from respkv.storage.record import LargeRecord, encode_puts
 from respkv.system.threads import Done, Job, Wait
 
 Slices = Generator[Callable[[], None], None, None]
 Offload = Callable[[Job, Done], Wait]
 
-LONG_BYTES = 1 << 20
-LONG_READ_BYTES = 4 << 20  # a GET of a value of at least this size is answered in pieces
+LARGE_BYTES = 1 << 20
+LARGE_READ_BYTES = 4 << 20  # a GET of a value of at least this size is answered in pieces
 
 
 def split_columns(slots: list[int], keys: list[bytes], values: list[bytes]) -> tuple[list[Run], list[bytes]]:
@@ -33,7 +33,7 @@ def split_columns(slots: list[int], keys: list[bytes], values: list[bytes]) -> t
     body: list[bytes] = []
     start = 0
     for position, value in enumerate(values):
-        if len(value) >= LONG_BYTES:
+        if len(value) >= LARGE_BYTES:
             runs += _small_puts(slots[start:position], keys[start:position], values[start:position])
             runs.append(LargePut(slots[position], keys[position], len(value)))
             body.append(value)
@@ -66,14 +66,14 @@ def values_of(runs: Iterable[Run], body: Sequence[memoryview]) -> Iterator[list[
         raise ValueError(f"{len(body) - at} parts of a body belong to no value")
 
 
-def in_chunks(columns: Columns, records: list[bytes | LongRecord]) -> tuple[Columns, Body]:
+def in_chunks(columns: Columns, records: list[bytes | LargeRecord]) -> tuple[Columns, Body]:
     """Returns the columns and the body of a chunked entry. Small records come before large ones."""
-    order = sorted(range(len(records)), key=lambda at: isinstance(records[at], LongRecord))
+    order = sorted(range(len(records)), key=lambda at: isinstance(records[at], LargeRecord))
     buckets, keys = [columns.buckets[at] for at in order], [columns.keys[at] for at in order]
     sizes, fields = [columns.sizes[at] for at in order], [columns.fields[at] for at in order if columns.fields]
     short = b"".join([one for one in records if isinstance(one, bytes)])
-    long = [one for one in records if isinstance(one, LongRecord)]
-    body = Body([len(short), *chain.from_iterable(one.sizes for one in long)], chain([short], *long))
+    large = [one for one in records if isinstance(one, LargeRecord)]
+    body = Body([len(short), *chain.from_iterable(one.sizes for one in large)], chain([short], *large))
     return Columns(buckets, keys, sizes, b"", fields), body
 
 

@@ -29,7 +29,7 @@ FORWARD: Final = 20
 FORWARDED: Final = 21
 READ: Final = 22
 READ_DONE: Final = 23
-FORWARD_LONG: Final = 24
+FORWARD_LARGE: Final = 24
 LATER: Final = 25
 SERVED: Final = 26
 
@@ -57,7 +57,7 @@ class Forward(Message, tag=FORWARD):
     runs: bytes
 
 
-class ForwardLarge(Forward, tag=FORWARD_LONG):
+class ForwardLarge(Forward, tag=FORWARD_LARGE):
     """A `Forward` whose large values travel in `body`, outside the runs."""
 
     body: list[bytes]
@@ -115,7 +115,7 @@ SHAPES: Final[dict[int, type[Message]]] = {
     FORWARDED: ForwardResponse,
     READ: ReadRequest,
     READ_DONE: ReadResponse,
-    FORWARD_LONG: ForwardLarge,
+    FORWARD_LARGE: ForwardLarge,
     LATER: Delayed,
     SERVED: ClientServed,
 }
@@ -150,8 +150,8 @@ def _check_outcome(status: int, content: Any) -> None:
 
 def _check_parts(values: list[Any], parts: list[bytes]) -> None:
     """Raises BadMessage unless `parts` has the total size of the large values among `values`."""
-    long = [value for value in values if type(value) is LargeBulk]
-    if sum(value.value_bytes for value in long) != sum(map(len, parts)) or any(value.parts for value in long):
+    large = [value for value in values if type(value) is LargeBulk]
+    if sum(value.value_bytes for value in large) != sum(map(len, parts)) or any(value.parts for value in large):
         raise BadMessage("Outcome: the parts do not match the large values")
 
 

@@ -24,11 +24,11 @@ WATCH_OP: Final = b"\0watch"
 
 
 class Watched(msgspec.Struct, array_like=True, gc=False, frozen=True):
-    """A key's state at the time of WATCH: its `Db.fingerprint`, and in `stamp` the version that the leader issued."""
+    """A key's state at the time of WATCH: its `Db.fingerprint`, and the version that the leader issued."""
 
     key: bytes
     fingerprint: bytes
-    stamp: int
+    version: int
 
 
 class Transaction(msgspec.Struct, array_like=True, gc=False):

@@ -59,7 +59,7 @@ def check_append(
                 pieces = chunks_before(log, entries, position, new_from)
                 if pieces is None:
                     raise BadMessage(f"Append: entry {index} ends a chunked command whose chunks are missing")
-                _check_long(command[LAST_HEAD_BYTES:], pieces, is_allowed)
+                _check_large(command[LAST_HEAD_BYTES:], pieces, is_allowed)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise BadMessage(f"Append: entry {index}: {error}") from None
 
@@ -74,7 +74,7 @@ def _checked_command(command: bytes, is_allowed: CommandCheck) -> Entry | None:
     return None
 
 
-def _check_long(head: bytes, pieces: list[memoryview], is_allowed: CommandCheck) -> None:
+def _check_large(head: bytes, pieces: list[memoryview], is_allowed: CommandCheck) -> None:
     """Raises BadMessage or ValueError if a chunked entry is invalid."""
     if not head:
         command = b"".join(pieces)

@@ -30,11 +30,11 @@ class GarbageCollector(Caller):
         is_removing: whether that round may still propose removals.
     """
 
-    def __init__(self, proposer: ShardHandle, worker: Worker, fatal: Callable[[BaseException], None]) -> None:
+    def __init__(self, handle: ShardHandle, worker: Worker, fatal: Callable[[BaseException], None]) -> None:
         super().__init__()
         self.round: asyncio.Task[None] | None = None
         self.is_removing = False
-        self._proposer = proposer
+        self._handle = handle
         self._worker = worker
         self._fatal = fatal
         self._is_waiting = False
@@ -56,22 +56,22 @@ class GarbageCollector(Caller):
             with suppress(Damaged):  # the engine has reported it to the replica, which repairs it
                 await self._remove_orphans()
             self.is_removing = False
-            machine = self._proposer.machine
+            machine = self._handle.machine
             while machine is not None and machine.db.pages.free(SLICE_BYTES):
                 await self._worker.pause()
         except Exception as error:  # noqa: BLE001 - nothing awaits this task
             self._fatal(error)
 
     async def _remove_orphans(self) -> None:
-        proposer, machine = self._proposer, self._proposer.machine
-        if machine is None or proposer.group is None or not proposer.group.readable:
+        handle, machine = self._handle, self._handle.machine
+        if machine is None or handle.group is None or not handle.group.readable:
             return
         for keys in machine.orphans.find():
-            if machine is not proposer.machine or not proposer.group.readable:
+            if machine is not handle.machine or not handle.group.readable:
                 return
             if keys:
                 self._is_waiting = True
-                proposer.write(self, 0, [SWEEP_OP, *keys])
+                handle.write(self, 0, [SWEEP_OP, *keys])
             await self._worker.pause()
             while self._is_waiting:
                 await self._worker.pause()

@@ -33,8 +33,8 @@ KEEP_TIMES_MAX = 8  # during snapshot transfers, the journal may grow to this mu
 class ReplicaMaintenance:
     """Maintains one replica's storage engine and its Raft group's part of the journal.
 
-    `damaged` is called when corruption is found. `fatal` is called for any other error, after which the disk cannot be
-    trusted. `trimmable` lowers a trim index to what snapshot transfers allow.
+    `on_corruption` is called when corruption is found. `fatal` is called for any other error, after which the disk
+    cannot be trusted. `trimmable` lowers a trim index to what snapshot transfers allow.
     """
 
     def __init__(
@@ -46,7 +46,7 @@ class ReplicaMaintenance:
         *,
         worker: Worker,
         now: Callable[[], float],
-        damaged: Callable[[Damaged], None],
+        on_corruption: Callable[[Damaged], None],
         fatal: Callable[[BaseException], None],
         trimmable: Callable[[int], int],
     ) -> None:
@@ -59,7 +59,7 @@ class ReplicaMaintenance:
         self._journal = journal
         self._worker = worker
         self._now = now
-        self._damaged = damaged
+        self._on_corruption = on_corruption
         self._fatal = fatal
         self._trimmable = trimmable
         self._synced_at = now()
@@ -101,9 +101,9 @@ class ReplicaMaintenance:
                 if self.verify_wanted:
                     break  # the next round resumes it
                 await self._step(engine, task)
-        except Damaged as damage:
+        except Damaged as corruption:
             if engine is self.engine:
-                self._damaged(damage)
+                self._on_corruption(corruption)
         except Exception as error:  # noqa: BLE001 - after any error the disk cannot be trusted
             if engine is self.engine:
                 self._fatal(error)

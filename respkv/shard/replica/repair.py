@@ -34,7 +34,7 @@ from respkv.shard.replica import shard_count
 
 log = structlog.get_logger()
 
-ASIDE = ".damaged-"
+QUARANTINE_SUFFIX = ".damaged-"
 
 
 class StartError(Exception):
@@ -80,18 +80,18 @@ def open_journal(config: Config, shards: Sequence[Shard], disk: Disk) -> Journal
     except JournalCorrupt as error:
         if alone or isinstance(error, ForeignJournal):
             raise
-        damage = error
-    log.error("replica_damaged", file=str(damage.file), offset=damage.offset, reason=damage.detail)
+        corruption = error
+    log.error("replica_damaged", file=str(corruption.file), offset=corruption.offset, reason=corruption.detail)
     quarantine_directory(directory, config.disk_headroom_bytes, disk)
     return open_with(VoterStatus.STRANGER)
 
 
 def quarantine_directory(path: Path, headroom_bytes: int, disk: Disk) -> None:
     """Quarantines the directory `path`, or deletes it if the disk has no room for a second copy. Raises OSError."""
-    for older in path.parent.glob(f"{path.name}{ASIDE}*"):
+    for older in path.parent.glob(f"{path.name}{QUARANTINE_SUFFIX}*"):
         shutil.rmtree(older)
     size = sum(file.stat().st_blocks * 512 for file in path.rglob("*") if file.is_file())
-    quarantined = path.with_name(f"{path.name}{ASIDE}{int(time.time())}")
+    quarantined = path.with_name(f"{path.name}{QUARANTINE_SUFFIX}{int(time.time())}")
     disk.rename(path, quarantined)
     disk.sync_dir(path.parent)
     if shutil.disk_usage(path.parent).free < size + headroom_bytes:

@@ -83,7 +83,7 @@ class Replica:
         self._now = now
         self._led_since = now()
         self._leader_news = LeaderChangeLog(node, config.cluster_timeout_ms / 1000, now())
-        self.damage: Damaged | None = None
+        self.corruption: Damaged | None = None
         self._next_transfer_at = now()
         self._system_listeners: dict[bytes, Callable[[SystemRecord], None]] = {}
         shard_log = journal.logs[shard.id]
@@ -99,7 +99,7 @@ class Replica:
             shard_log,
             self.engine.applied,
             apply=self._apply,
-            apply_long=self._apply_long,
+            apply_chunked=self._apply_chunked,
             send=self._send_raft,
             wake=lambda: wake(self),
             role_changed=self._role_changed,
@@ -115,11 +115,11 @@ class Replica:
             journal,
             worker=worker,
             now=now,
-            damaged=self._damaged,
+            on_corruption=self._on_corruption,
             fatal=fatal,
             trimmable=self.snapshots.trimmable,
         )
-        self.proposer = ShardHandle(
+        self.handle = ShardHandle(
             shard,
             node,
             self.group,
@@ -131,10 +131,10 @@ class Replica:
             fatal=fatal,
             pace=pace,
         )
-        self.cleanup = GarbageCollector(self.proposer, worker, fatal)
-        self.machine.settings.refusal = lambda: self.proposer.resource_refusal
-        assert self.proposer.leading is not None
-        self.leading = self.proposer.leading
+        self.cleanup = GarbageCollector(self.handle, worker, fatal)
+        self.machine.settings.restriction = lambda: self.handle.resource_restriction
+        assert self.handle.leader_role is not None
+        self.leader_role = self.handle.leader_role
         self.placement = Placement(shard.replicas)
         self.receiver = SnapshotReceiver(
             shard.id, store.incoming_path, disk, send, self._install, store.available_bytes
@@ -147,8 +147,8 @@ class Replica:
     @property
     def machine(self) -> Machine:
         """The current state machine. It is replaced when a snapshot is installed or the replica is reset."""
-        assert self.proposer.machine is not None
-        return self.proposer.machine
+        assert self.handle.machine is not None
+        return self.handle.machine
 
     @property
     def repairs(self) -> int:
@@ -156,21 +156,21 @@ class Replica:
         return self.store.repairs
 
     def _engine_opened(self, engine: Engine) -> None:
-        engine.on_damage = self._damaged
+        engine.on_damage = self._on_corruption
 
     # -- called by the group
 
     def _apply(self, index: int, term: int, command: bytes) -> None:
-        self.proposer.applying.apply(index, term, command)
+        self.handle.applier.apply(index, term, command)
 
-    def _apply_long(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
-        return self.proposer.applying.apply_long(index, term, head, body)
+    def _apply_chunked(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
+        return self.handle.applier.apply_chunked(index, term, head, body)
 
     def _role_changed(self) -> None:
         group = self.group
         self._led_since = self._now()
         if group.leader:
-            self.proposer.take_command_counts()
+            self.handle.take_command_counts()
             self.placement.begin(self.node, group.elections.transferred_by, self._led_since)
         self.snapshots.stop()
         log.info("leader_elected" if group.leader else "leader_lost", shard=self.shard.id, term=group.term)
@@ -182,25 +182,25 @@ class Replica:
 
     def pump(self) -> None:
         self.dirty = False
-        self._run(self.proposer.pump)
+        self._run(self.handle.pump)
 
     def acknowledge_durable(self) -> None:
         """Acknowledges the writes that have become durable since `pump`, in the same loop iteration."""
-        self._run(self.leading.acknowledge_durable)
+        self._run(self.leader_role.acknowledge_durable)
 
-    def goes_idle(self) -> bool:
+    def try_idle(self) -> bool:
         """Returns whether no work is left for the next loop iteration, and updates `dirty` accordingly."""
-        self.dirty = not self.leading.is_idle
+        self.dirty = not self.leader_role.is_idle
         return not self.dirty
 
-    def apply_answered(self) -> None:
+    def apply_acknowledged(self) -> None:
         """Applies the acknowledged entries. Call this at the end of the loop iteration."""
-        self._run(self.leading.apply_acknowledged)
+        self._run(self.leader_role.apply_acknowledged)
 
     def _run(self, step: Callable[[], None]) -> None:
         try:
             step()
-        except Damaged:  # an entry cannot be applied here; `_damaged` was called
+        except Damaged:  # an entry cannot be applied here; `_on_corruption` was called
             if self.store.is_only_replica:
                 raise
             self._start_over()
@@ -209,7 +209,7 @@ class Replica:
         self.machine.tick()
         self.group.tick()
         self.voter_recovery.tick()
-        if self.damage is not None and not self.store.is_only_replica:
+        if self.corruption is not None and not self.store.is_only_replica:
             self._prepare_repair()
 
     def receive(self, peer: str, fields: list[Any]) -> None:
@@ -222,7 +222,7 @@ class Replica:
         message = check(fields)
         if isinstance(message, GroupMessage):
             if message.kind == APPEND and message.entries:
-                check_append(self.group.log, message, self.machine.can_run, self.proposer.applying.keep_decoded)
+                check_append(self.group.log, message, self.machine.can_run, self.handle.applier.keep_decoded)
             self.group.receive(peer, message)
         elif isinstance(message, Introduce | Introduced):
             self.voter_recovery.receive(peer, message)
@@ -240,7 +240,7 @@ class Replica:
             self.voter_recovery.introduce(peer)
 
     def link_down(self, peer: str) -> None:
-        self.proposer.link_lost(peer)
+        self.handle.link_lost(peer)
         if peer in self.shard.replicas:
             self.group.disconnected(peer)
             self.receiver.drop(peer)
@@ -259,18 +259,20 @@ class Replica:
             self._system_listeners[name](record)
 
     def _notify_system_listeners(self) -> None:
-        with contextlib.suppress(Damaged):  # `_damaged` was called; this is called again when the replica is refilled
+        with contextlib.suppress(
+            Damaged
+        ):  # `_on_corruption` was called; this is called again when the replica is refilled
             for name in self._system_listeners:
                 self._on_system(name, self.machine.db.system_record(name))
 
     # -- corruption
 
-    def _damaged(self, damage: Damaged) -> None:
+    def _on_corruption(self, corruption: Damaged) -> None:
         """Handles the first report of a corrupt live record. `tick` starts the repair."""
-        if self.damage is None:
-            self.damage = damage
-            self.store.report_corruption(damage)
-            self.proposer.avoid_plain_reads()
+        if self.corruption is None:
+            self.corruption = corruption
+            self.store.report_corruption(corruption)
+            self.handle.avoid_plain_reads()
 
     def _prepare_repair(self) -> None:
         """Transfers leadership away, and resets the replica once another one leads. Until then its data may be
@@ -293,10 +295,10 @@ class Replica:
         except Exception as error:  # noqa: BLE001 - the node must not continue with partial state
             self._fatal(error)
             return
-        self.damage = None
+        self.corruption = None
 
     def _repaired(self) -> None:
-        self.proposer.wake()
+        self.handle.wake()
 
     def _close_files(self, *, discard: bool = False) -> None:
         """Stops all background work on the files and closes the engine. With `discard`, the files are not synced."""
@@ -307,8 +309,8 @@ class Replica:
         self._close_engine(discard=discard)
 
     def _close_engine(self, *, discard: bool = False) -> None:
-        self.leading.abandon_run()
-        self.proposer.applying.abort()  # no descriptor may be closed while it is written to
+        self.leader_role.abandon_run()
+        self.handle.applier.abort()  # no descriptor may be closed while it is written to
         with self.maintenance.files:
             if discard:
                 self.engine.fail()
@@ -317,8 +319,8 @@ class Replica:
     def _use(self, engine: Engine) -> None:
         self.engine = engine
         self.maintenance.use(engine)
-        self.proposer.use(self.machine.successor(engine))
-        self.proposer.installed()
+        self.handle.use(self.machine.successor(engine))
+        self.handle.installed()
         self._notify_system_listeners()
 
     # -- snapshots
@@ -336,7 +338,7 @@ class Replica:
     def _may_send_snapshot(self) -> bool:
         """Whether the files may be sent as a snapshot: they were verified recently or, if they are corrupt, no other
         replica can lead."""
-        if self.damage is not None:
+        if self.corruption is not None:
             return not any(self._may_lead(name) for name in self.shard.replicas)
         return self.maintenance.recently_verified
 
@@ -349,8 +351,8 @@ class Replica:
             self._close_engine()
             self._use(self.store.install(index, term))
             self.group.installed(index, term)
-        except Damaged as damaged:
-            self.store.report_corruption(damaged)
+        except Damaged as on_corruption:
+            self.store.report_corruption(on_corruption)
             self._start_over()
             return
         except Exception as error:  # noqa: BLE001 - the node must not continue with partial state
@@ -362,7 +364,7 @@ class Replica:
 
     def start_maintenance(self) -> None:
         """Starts the periodic background work. Call this about once a second."""
-        self._leader_news.look(self.group, self._now())
+        self._leader_news.poll(self.group, self._now())
         self.machine.db.idle.observe()
         self.cleanup.start()
         self.receiver.outrun(self.group.applied)
@@ -375,12 +377,17 @@ class Replica:
         suspended here.
         """
         group, placement, now = self.group, self.placement, self._now()
-        if not group.leader or self.damage is not None or group.transferring is not None or self.leading.is_suspended:
+        if (
+            not group.leader
+            or self.corruption is not None
+            or group.transferring is not None
+            or self.leader_role.is_suspended
+        ):
             return
-        if not follow_clients or self.proposer.refusal is not None:  # other nodes' clients may still write elsewhere
+        if not follow_clients or self.handle.restriction is not None:  # other nodes' clients may still write elsewhere
             placement.reset_target()
         elif placement.is_due(now):
-            placement.sample(self.proposer.take_command_counts(), now)
+            placement.sample(self.handle.take_command_counts(), now)
         target = placement.target
         if target == self.node or now - self._led_since < settled_s or placement.is_backing_off(now):
             return
@@ -406,7 +413,7 @@ class Replica:
         """
         lag = {name: lag for name, lag in self.group.lag().items() if self._may_lead(name) and to in (None, name)}
         if lag:
-            self.leading.abandon_run()
+            self.leader_role.abandon_run()
             self.group.transfer(min(lag, key=lag.__getitem__))
         return bool(lag)
 

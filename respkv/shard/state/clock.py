@@ -51,7 +51,7 @@ class ShardTime:
         """Returns how far the shard's time is ahead of the time of day, rounded to whole seconds. Normally 0."""
         return (self.now_ms() - self._unix_ms() + 500) // 1000 * 1000 if self._is_ahead else 0
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Compares the log's time with the time of day. Call it every few tens of milliseconds."""
         now, logged_ms = Clock.now(), self._engine.clock_ms
         self._logged_ms = max(self._logged_ms + (now - self._polled_at) * 1000 * self._rate, logged_ms)

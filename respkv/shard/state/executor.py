@@ -49,7 +49,7 @@ from respkv.storage.errors import Damaged, StorageError
 
 log = structlog.get_logger()
 
-LONG_RUN_S: Final = 0.05
+SLOW_RUN_S: Final = 0.05
 """A run stops after this long, if it may, so that heartbeats are sent before the remaining commands execute."""
 _NIL_IF_ABSENT: Final = frozenset(("get", "mget"))
 _FLUSHES: Final = frozenset((b"FLUSHALL", b"FLUSHDB"))
@@ -60,7 +60,7 @@ class CommandHitCorruption(Exception):
     """The command at `position` of a run needs a corrupt record. The run is discarded."""
 
     position: int
-    damage: Damaged
+    corruption: Damaged
 
 
 @dataclass(eq=False)
@@ -142,7 +142,7 @@ class Executor:
 
         Args:
             is_untouched: checks a transaction's watched keys, in place of this leader's key versions.
-            may_stop: once the run has taken `LONG_RUN_S`, it stops after the n-th command if `may_stop(n)` is true.
+            may_stop: once the run has taken `SLOW_RUN_S`, it stops after the n-th command if `may_stop(n)` is true.
             admit: may refuse large replies (`respkv.shard.state.reply_budget`).
 
         Raises:
@@ -183,7 +183,7 @@ class Executor:
         """Executes `runs` and adds their replies to `result`. Raises as `run` does."""
         db = self._db
         try:
-            values, until = values_of(runs, body), time.perf_counter() + LONG_RUN_S
+            values, until = values_of(runs, body), time.perf_counter() + SLOW_RUN_S
             for run in runs:
                 if isinstance(run, Puts):
                     db.put_encoded(run.keys, run.sizes, run.records)
@@ -219,8 +219,8 @@ class Executor:
             else:
                 try:
                     reply = function(db, args, context)
-                except RespError as refusal:
-                    reply = refusal.with_traceback(None)
+                except RespError as failure:
+                    reply = failure.with_traceback(None)
             if type(reply) not in SCALARS:
                 reply = bounded(args, reply, self._admit, len(replies))
             if ready:
@@ -268,14 +268,14 @@ class Executor:
             return errors.batch_too_large(WRITTEN_BYTES_MAX)
         try:
             reply: Reply = spec.fn(db, args, self.context)
-        except RespError as refusal:
-            return refusal.with_traceback(None)
+        except RespError as failure:
+            return failure.with_traceback(None)
         return reply
 
     def _run_with_lookups(self, db: Db, spec: Spec, args: list[bytes]) -> Reply:
         """Executes a command that looks up keys, counting its hits and misses and emitting `keymiss` events."""
-        looked, observer = lookup_keys(spec, args), db.observer
-        missed = [key for key in looked if not db.exists(key)]
+        looked_up, observer = lookup_keys(spec, args), db.observer
+        missed = [key for key in looked_up if not db.exists(key)]
         if observer is not None and (spec.name == "object" or not observer.wanted & MISS):
             observer = None
         if observer is not None:
@@ -287,13 +287,13 @@ class Executor:
                 del observer.events[-len(missed) :]
         else:
             self._counts.misses += len(missed)
-            self._counts.hits += len(looked) - len(missed)
+            self._counts.hits += len(looked_up) - len(missed)
         return reply
 
     def _run_in_script(self, args: list[bytes], db: Db) -> Reply:
         if db.batch is None and db.engine.expiring_count:
             for key in keys_of(args):
-                self._db.require_certainty(db.stored(key))
+                self._db.check_expiry_applied(db.stored(key))
         reply = self.run_bounded(args, db)
         if args[0] in _FLUSHES and isinstance(result := self._counts, Result) and not isinstance(reply, RespError):
             flush = ScriptFlush(len(result.replies), args[0].decode().lower(), db.number, self.scripts.host.user)

@@ -45,6 +45,6 @@ def _run(machine: Machine, now_ms: int, entry: LegacyEntry, body: Sequence[memor
     try:
         return machine.run(now_ms, runs, body, is_untouched=is_untouched)
     except CommandHitCorruption as damaged:
-        raise damaged.damage from None
+        raise damaged.corruption from None
     finally:
         db.patches, db.ahead_ms = patches, ahead_ms

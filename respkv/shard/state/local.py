@@ -29,7 +29,7 @@ class LocalState:
         writer: the machine that executes commands and applies entries.
         reader: the machine that serves reads. It is `writer`, except while a run is suspended; the run then keeps the
             observer, access tracking and encodings with which it began.
-        get_plain, at_hand: the fast paths for GET, with and without disk access.
+        get_plain, get_cached: the fast paths for GET, with and without disk access.
         on_change: called after `reader` or a fast path may have changed.
     """
 
@@ -50,7 +50,7 @@ class LocalState:
         """Makes `machine` serve reads, and gives it the current settings."""
         self.reader = machine
         self.get_plain: GetPlain = _needs_slow_path
-        self.at_hand = _NO_CACHE.at_hand
+        self.get_cached = _NO_CACHE.get_cached
         if machine is not None:
             self._configure(machine)
         self.on_change()
@@ -64,7 +64,7 @@ class LocalState:
         if self._avoids_plain_reads:
             return
         if usage is None:
-            self.get_plain, self.at_hand = machine.get_plain, machine.cache.at_hand
+            self.get_plain, self.get_cached = machine.get_plain, machine.cache.get_cached
         else:  # a cache hit would not be counted as an access
             self.get_plain = usage.noting(machine.get_plain)
 

@@ -21,7 +21,7 @@ from respkv.reply import Reply, RespError
 from respkv.reply_limit import SCALARS, check_size, size_of
 from respkv.scripting import Ended
 from respkv.shard.protocol import operations
-from respkv.shard.protocol.large_values import LONG_READ_BYTES, Slices
+from respkv.shard.protocol.large_values import LARGE_READ_BYTES, Slices
 from respkv.shard.protocol.operations import is_access, keys_of
 from respkv.shard.protocol.runs import command_of
 from respkv.shard.protocol.transaction import Watched
@@ -31,8 +31,8 @@ from respkv.shard.state.settings import LookupCounts, MachineSettings
 from respkv.shard.state.wait_queues import WaitQueues
 from respkv.shard.state.watches import Watches
 from respkv.storage.batch import CLEAR_FIELD, Columns
-from respkv.storage.engine import Engine, LongRead
-from respkv.storage.record import LongRecord
+from respkv.storage.engine import Engine, LargeValueReader
+from respkv.storage.record import LargeRecord
 
 _NEVER: Final = float("inf")
 
@@ -88,13 +88,13 @@ class Machine:
     def applied(self) -> int:
         return self.engine.applied
 
-    def stamp_ms(self) -> int:
+    def next_timestamp_ms(self) -> int:
         """Returns the timestamp that the leader gives to the next entry."""
         return self.time.now_ms()
 
     def tick(self) -> None:
         """Updates the shard's clock. Call it every few tens of milliseconds."""
-        self.time.look()
+        self.time.poll()
         self.db.ahead_ms = self.time.ahead_ms()
 
     # -- applying entries
@@ -115,7 +115,7 @@ class Machine:
         term: int,
         now_ms: int,
         columns: Columns,
-        body: Iterable[bytes | memoryview | LongRecord],
+        body: Iterable[bytes | memoryview | LargeRecord],
         result: Result | None = None,
     ) -> Slices:
         """Applies a chunked entry whose records are in `body`. Each yielded job must run, on any thread, before
@@ -154,7 +154,7 @@ class Machine:
         if result is not None and result.observed is not None:
             observer.give(result.observed)
         elif columns.fields or result is not None:  # commands ran elsewhere, or before the observer was set
-            observer.applying(columns.keys, flushed=bool(columns.fields) and columns.fields[0] == CLEAR_FIELD)
+            observer.before_apply(columns.keys, flushed=bool(columns.fields) and columns.fields[0] == CLEAR_FIELD)
         else:
             observer.before_encoded_puts(self.db, columns.keys)
 
@@ -164,7 +164,7 @@ class Machine:
             self.wait_queues.applied()
             self.lookups.hits += result.hits
             self.lookups.misses += result.misses
-        if self.watches.stamps or (result is not None and result.changes.stamps):
+        if self.watches.watch_versions or (result is not None and result.changes.watch_versions):
             self.watches.applied(columns.keys, None if result is None else result.changes)
         if columns.fields and RECORDS_BUCKET in columns.buckets:
             if result is None:
@@ -186,7 +186,7 @@ class Machine:
         db = self.db
         db.now_ms = self.time.now_ms()
         if not stale and self.engine.expiring_count:
-            self.require_certainty(keys_of(args))
+            self.check_expiry_applied(keys_of(args))
         observer = self.db.observer
         self.suspender.begin_read()
         try:
@@ -214,7 +214,7 @@ class Machine:
         db = self.db
         self._read_as_of(now)
         if self.engine.any_expiring(keys):
-            self.require_certainty(keys)
+            self.check_expiry_applied(keys)
         assert spec.fn is not None
         self.suspender.begin_read()
         try:
@@ -255,9 +255,9 @@ class Machine:
         self.lookups.hits += found
         self.lookups.misses += len(keys) - found
 
-    def require_certainty(self, keys: Iterable[bytes]) -> None:
+    def check_expiry_applied(self, keys: Iterable[bytes]) -> None:
         for key in keys:
-            self.db.require_certainty(key)
+            self.db.check_expiry_applied(key)
 
     def is_as_watched(self, watched: Watched, *, vouch: bool) -> bool:
         """Whether a key has the fingerprint that it had at WATCH. `vouch` also checks its version on the leader."""
@@ -266,13 +266,13 @@ class Machine:
             return False
         return self.db.fingerprint(watched.key) == watched.fingerprint
 
-    def long_value(self, args: list[bytes]) -> LongRead | None:
+    def large_value(self, args: list[bytes]) -> LargeValueReader | None:
         """Opens the value of a GET for reading in pieces. Returns None for a small value or another command."""
         database, args = command_of(args)
         if len(args) != 2 or COMMANDS.get(args[0]) is not COMMANDS[b"GET"]:
             return None
         key = prefix_of(database) + args[1]
-        found = self.engine.read_long(key, self.engine.bucket_of(key), LONG_READ_BYTES)
+        found = self.engine.read_long(key, self.engine.bucket_of(key), LARGE_READ_BYTES)
         if found is None:
             return None
         if found.type != STRING or 0 < found.expire_ms <= self.time.now_ms():

@@ -17,10 +17,10 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.system import DATABASES_MAX, check_keys
 from respkv.reply import OK, PONG, Reply, RespError
 from respkv.scripting import Ended
-from respkv.shard.state.refusal import Refusal
+from respkv.shard.state.restriction import Restriction
 
 
-class Surroundings(Protocol):
+class ScriptServer(Protocol):
     """The server functions that scripts need beyond their own shard."""
 
     @property
@@ -53,7 +53,7 @@ class Surroundings(Protocol):
 
 
 class NoServer:
-    """The `Surroundings` of a state machine that runs without a server, as in tests and offline tools."""
+    """The `ScriptServer` of a state machine that runs without a server, as in tests and offline tools."""
 
     @property
     def renamed(self) -> Mapping[bytes, bytes]:
@@ -147,33 +147,33 @@ class ScriptHost:
 class Script:
     """Checks and executes the calls of one script invocation.
 
-    `refusal` applies to the script's writes until one has been allowed. `reads` forbids all writes. `slots` holds the
-    slots used so far if the script is limited to one slot, and is None otherwise.
+    `restriction` applies to the script's writes until one has been allowed. `reads` forbids all writes. `slots` holds
+    the slots used so far if the script is limited to one slot, and is None otherwise.
     """
 
     def __init__(
         self,
         host: ScriptHost,
-        surroundings: Surroundings,
+        script_server: ScriptServer,
         running: Running,
         db: Db,
-        refusal: Refusal | None,
+        restriction: Restriction | None,
         *,
         reads: bool,
     ) -> None:
         self._host = host
         self._running = running
         self._db = db
-        self._refusal = refusal
+        self._restriction = restriction
         self._reads = reads
         self.slots: set[int] | None = None
         self._clustered = host.clustered
         self._user = host.user
         self._suspender = db.suspender
-        self._is_unrestricted = self._user is None and refusal is None and not reads
+        self._is_unrestricted = self._user is None and restriction is None and not reads
         self._plain = _plain() if self._is_unrestricted else frozenset()
-        self._surroundings = surroundings
-        self._renamed = surroundings.renamed
+        self._script_server = script_server
+        self._renamed = script_server.renamed
         self._run_command = host.run_command
 
     def check(self) -> None:
@@ -187,7 +187,7 @@ class Script:
     def call(self, words: list[bytes]) -> Reply:
         if self._renamed:
             self._restore_name(words)
-        surroundings, written = self._surroundings, words[0]
+        script_server, written = self._script_server, words[0]
         words[0] = written.upper()
         spec = COMMANDS.get(words[0])
         try:
@@ -195,13 +195,13 @@ class Script:
                 spec = self._permitted(words)
             keys = spec_keys(spec, words)
             check_keys(keys)
-            if not surroundings.has(keys):
+            if not script_server.has(keys):
                 raise _not_local()
             if self._clustered:
                 self._require_one_slot(keys)
-        except RespError as refusal:
-            surroundings.failed(spec, refusal, ran=False)
-            return refusal.with_traceback(None)
+        except RespError as restriction:
+            script_server.failed(spec, restriction, ran=False)
+            return restriction.with_traceback(None)
         began_at = time.perf_counter()
         try:
             reply = self._run(spec, words) if spec.kind == "server" else self._run_command(words, self._db)
@@ -209,9 +209,9 @@ class Script:
             reply = error.with_traceback(None)
         seconds = time.perf_counter() - began_at
         words[0] = written
-        surroundings.called(spec, words, self._db.number, seconds)
+        script_server.called(spec, words, self._db.number, seconds)
         if type(reply) is RespError:
-            surroundings.failed(spec, reply, ran=True)
+            script_server.failed(spec, reply, ran=True)
         return reply
 
     def _restore_name(self, words: list[bytes]) -> None:
@@ -231,7 +231,7 @@ class Script:
     def _permitted(self, words: list[bytes]) -> Spec:
         """Resolves a command. Raises RespError if the script may not call it."""
         spec = _spec_of(words)
-        if "noscript" in spec.flags and not self._surroundings.permits(words):
+        if "noscript" in spec.flags and not self._script_server.permits(words):
             raise _not_allowed()
         if "blocking" in spec.flags and _has_block_option(words):
             raise errors.generic(f"{spec.name} command is not allowed with BLOCK option from scripts")
@@ -242,27 +242,27 @@ class Script:
     def _run(self, spec: Spec, words: list[bytes]) -> Reply:
         """Executes a server command. Raises RespError."""
         if spec.name == "select":
-            if self._clustered and words[1] != b"0" and self._surroundings.has_one_database():
+            if self._clustered and words[1] != b"0" and self._script_server.has_one_database():
                 raise errors.generic("SELECT is not allowed in cluster mode")
             self._db = self._host.db.database(database(words[1], DATABASES_MAX))
             return OK
         built_in = _BUILT_IN.get(spec.name)
-        return self._surroundings.run(spec, words, self._db.when_applied) if built_in is None else built_in(words)
+        return self._script_server.run(spec, words, self._db.when_applied) if built_in is None else built_in(words)
 
     def _permit(self, spec: Spec, words: list[bytes]) -> None:
         """Raises RespError if ACL rules, read-only mode or admission control forbid the command."""
         if self._user is not None or spec.name in SORTS:
-            denial = self._surroundings.denial(self._user, spec, words)
+            denial = self._script_server.denial(self._user, spec, words)
             if denial is not None:
                 raise denial
         if not spec.is_write and "pubsub" not in spec.flags and spec.name != "pfcount":  # PFCOUNT caches its result
             return
         if self._reads:
             raise errors.generic("Write commands are not allowed from read-only scripts.")
-        if self._refusal is not None and spec.growth >= self._refusal.least:
-            raise RespError(self._refusal.error.text)
+        if self._restriction is not None and spec.growth >= self._restriction.least:
+            raise RespError(self._restriction.error.text)
         if spec.is_write:
-            self._refusal = None
+            self._restriction = None
 
     def allows(self, words: list[bytes]) -> bool:
         self._restore_name(words)
@@ -270,7 +270,7 @@ class Script:
             spec = resolve(words)
         except RespError:
             raise errors.generic("Invalid command passed to redis.acl_check_cmd()") from None
-        return self._user is None or self._surroundings.denial(self._user, spec, words) is None
+        return self._user is None or self._script_server.denial(self._user, spec, words) is None
 
 
 @cache

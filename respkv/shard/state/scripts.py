@@ -128,15 +128,15 @@ class Scripts:
                 self._cache()[sha] = text
         return sha
 
-    def add(self, body: bytes, *, tells: bool = False) -> bytes:
-        """Compiles and stores a script, and returns its SHA-1. `tells` also loads a new one on other shards."""
+    def add(self, body: bytes, *, broadcast: bool = False) -> bytes:
+        """Compiles and stores a script, and returns its SHA-1. `broadcast` also loads a new one on other shards."""
         sha = self.compile(body)
         if not self.knows(sha) and len(body) < TEXTS_BYTES_MAX:
             if self._bytes > TEXTS_BYTES_MAX:
                 self._evict(sha)
             self._db.written.put(script_key(sha), body, TYPE)
-            if tells:
-                self._db.when_applied(partial(self._settings.surroundings.load_on_other_shards, body))
+            if broadcast:
+                self._db.when_applied(partial(self._settings.script_server.load_on_other_shards, body))
         return sha
 
     def counts(self) -> tuple[int, int, int]:
@@ -255,19 +255,19 @@ class Scripts:
         self.running.is_killed = True
 
     def _script(self, db: Db, flags: frozenset[bytes] | None, running: Running, *, reads: bool) -> Script:
-        refusal, surroundings = self._settings.refusal(), self._settings.surroundings
+        restriction, script_server = self._settings.restriction(), self._settings.script_server
         if flags is None:
-            return Script(self.host, surroundings, running, db, refusal, reads=reads)
+            return Script(self.host, script_server, running, db, restriction, reads=reads)
         if reads and NO_WRITES not in flags:
             raise errors.generic("Can not execute a script with write flag using *_ro command.")
-        if refusal is not None and refusal.least <= Growth.ADDS and not flags & {NO_WRITES, ALLOW_OOM}:
-            raise RespError(refusal.error.text)
+        if restriction is not None and restriction.least <= Growth.ADDS and not flags & {NO_WRITES, ALLOW_OOM}:
+            raise RespError(restriction.error.text)
         script = Script(
             self.host,
-            surroundings,
+            script_server,
             running,
             db,
-            None if ALLOW_OOM in flags else refusal,
+            None if ALLOW_OOM in flags else restriction,
             reads=reads or NO_WRITES in flags,
         )
         if self.host.clustered:

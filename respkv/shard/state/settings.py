@@ -10,8 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from respkv.keyspace.system import SystemRecord
-from respkv.shard.state.refusal import Refusal
-from respkv.shard.state.script_calls import NoServer, Surroundings
+from respkv.shard.state.restriction import Restriction
+from respkv.shard.state.script_calls import NoServer, ScriptServer
 
 
 @dataclass(slots=True)
@@ -24,9 +24,9 @@ class MachineSettings:
     """Commands that wait for a script get BUSY once it has run for this long. 0 disables the limit."""
     on_system: Callable[[bytes, SystemRecord], None] = lambda _name, _record: None
     """Called with each system record that an entry changes."""
-    surroundings: Surroundings = field(default_factory=NoServer)
+    script_server: ScriptServer = field(default_factory=NoServer)
     """The server functions that scripts call."""
-    refusal: Callable[[], Refusal | None] = lambda: None
+    restriction: Callable[[], Restriction | None] = lambda: None
     """Returns the admission control decision that applies to writes of scripts."""
 
 

@@ -1,8 +1,8 @@
 """Implements WATCH on the leader with a version for each watched key, which is valid until the key is written.
 
-WATCH gets versions (`stamps`) from the leader, and EXEC presents them again. The transaction is aborted if the leader
-does not have one of them: the key was written, another leader issued the version, it is older than `WATCH_S`, or more
-than `STAMPS_MAX` keys are watched. Aborting is always safe, because clients retry.
+WATCH gets versions (`watch_versions`) from the leader, and EXEC presents them again. The transaction is aborted if the
+leader does not have one of them: the key was written, another leader issued the version, it is older than `WATCH_S`, or
+more than `VERSIONS_MAX` keys are watched. Aborting is always safe, because clients retry.
 
 Versions exist only in the leader's memory. A key's expiry counts as a change; the later removal of its record does not.
 """
@@ -19,56 +19,59 @@ from respkv.keyspace.db import Db
 from respkv.raft.group import Clock
 from respkv.shard.protocol.transaction import Watched
 
-STAMPS_MAX: Final = 65_536
+VERSIONS_MAX: Final = 65_536
 WATCH_S: Final = 3600.0
 
 
 class Watches:
     """The versions of one shard's watched keys.
 
-    `stamps` maps each key to its version and the time of its last WATCH, with the least recently watched key first.
+    `watch_versions` maps each key to its version and the time of its last WATCH, with the least recently watched key
+    first.
     """
 
     def __init__(self) -> None:
-        self.stamps: dict[bytes, tuple[int, float]] = {}
+        self.watch_versions: dict[bytes, tuple[int, float]] = {}
         self._numbers = itertools.count(random.getrandbits(62))  # random, to differ from other leaders and restarts
 
     def clear(self) -> None:
         """Invalidates all versions. Call it when another leader may have written."""
-        self.stamps.clear()
+        self.watch_versions.clear()
 
     def issue(self, db: Db, keys: list[bytes]) -> list[Any]:
         """Executes `WATCH_OP`: returns the fingerprint and the version of each key, in one flat list."""
         found: list[Any] = []
         now = Clock.now()
         for key in keys:
-            stamps = db.stamps if db.has_written(key) else self.stamps  # only this run sees its own writes
-            known = stamps.pop(key, None)
-            stamp = next(self._numbers) if known is None else known[0]
-            stamps[key] = stamp, now
-            found += (db.fingerprint(key), stamp)
+            watch_versions = (
+                db.watch_versions if db.has_written(key) else self.watch_versions
+            )  # only this run sees its own writes
+            known = watch_versions.pop(key, None)
+            version = next(self._numbers) if known is None else known[0]
+            watch_versions[key] = version, now
+            found += (db.fingerprint(key), version)
         self._drop_old(now)
         return found
 
     def _drop_old(self, now: float) -> None:
-        stamps = self.stamps
-        while stamps:
-            oldest = next(iter(stamps))
-            if len(stamps) <= STAMPS_MAX and now - stamps[oldest][1] <= WATCH_S:
+        watch_versions = self.watch_versions
+        while watch_versions:
+            oldest = next(iter(watch_versions))
+            if len(watch_versions) <= VERSIONS_MAX and now - watch_versions[oldest][1] <= WATCH_S:
                 return
-            del stamps[oldest]
+            del watch_versions[oldest]
 
     def applied(self, keys: Iterable[bytes], changes: Changes | None) -> None:
         """Invalidates the versions of the keys that an applied entry wrote. `changes` is given if it ran here."""
-        stamps = self.stamps
+        watch_versions = self.watch_versions
         if changes is not None and changes.batch.forgot:
-            stamps.clear()
-        for key in stamps.keys() & set(keys if changes is None else changes.touched):
-            del stamps[key]
+            watch_versions.clear()
+        for key in watch_versions.keys() & set(keys if changes is None else changes.touched):
+            del watch_versions[key]
         if changes is not None:
-            stamps.update(changes.stamps)
+            watch_versions.update(changes.watch_versions)
         self._drop_old(Clock.now())
 
     def is_current(self, watched: Watched) -> bool:
         """Whether the version is still valid, so that no applied entry has written the key since WATCH."""
-        return self.stamps.get(watched.key, (-1, 0.0))[0] == watched.stamp
+        return self.watch_versions.get(watched.key, (-1, 0.0))[0] == watched.version

@@ -47,7 +47,7 @@ from respkv.storage.bitcask.syncing import SyncPoint
 from respkv.storage.bitcask.write_times import WriteTimes
 from respkv.storage.engine import PendingSync, Snapshot
 from respkv.storage.errors import Damaged, Failed
-from respkv.storage.record import CLEAR_FIELD, TOMBSTONE_FIELD, Columns, LongRecord, pieces_of
+from respkv.storage.record import CLEAR_FIELD, TOMBSTONE_FIELD, Columns, LargeRecord, pieces_of
 
 _JOIN_BYTES_MAX = 1 << 20
 _NOTHING: Mapping[bytes, object] = {}
@@ -226,7 +226,7 @@ class Bitcask(KeydirQueries):
         yield from self.append_in_slices(index, term, clock_ms, *batch.in_parts())
 
     def append_in_slices(
-        self, index: int, term: int, clock_ms: int, columns: Columns, body: Iterable[bytes | memoryview | LongRecord]
+        self, index: int, term: int, clock_ms: int, columns: Columns, body: Iterable[bytes | memoryview | LargeRecord]
     ) -> Iterator[Callable[[], None]]:
         """Appends `columns`, whose records are the concatenation of `body`. Yields jobs like `commit_in_slices`."""
         self._check_next(index)

@@ -104,10 +104,10 @@ class _OrphanTrackingKeydir(Keydir):
             self.orphans[key] = location
         super().put(bucket, key, location, field)
 
-    def load(self, number: int, keys: list[bytes], places: Iterable[int]) -> None:
+    def load(self, number: int, keys: list[bytes], extents: Iterable[int]) -> None:
         for key in keys if self.orphans else ():
             self.orphans.pop(key, None)
-        super().load(number, keys, places)
+        super().load(number, keys, extents)
 
     def delete(self, bucket: int, key: bytes) -> None:
         self.orphans.pop(key, None)
@@ -130,7 +130,7 @@ def _check_chains(path: Path, keydir: _OrphanTrackingKeydir) -> list[Finding]:
         for location in keydir.orphans.values():
             file = recovery.files[location >> NUMBER_SHIFT].path
             findings.append(Finding(file, offset_of(location), "damage", "a delta has no base record"))
-        for key in [key for bucket in keydir.buckets for key, place in bucket.items() if place >= CHAIN_MIN]:
+        for key in [key for bucket in keydir.buckets for key, location in bucket.items() if location >= CHAIN_MIN]:
             try:
                 reader.get(key)
             except Damaged as damaged:

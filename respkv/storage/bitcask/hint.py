@@ -17,7 +17,7 @@ The layout is columnar, so that loading takes a few passes in C. All integers ar
 | 8              | put_bytes                      | the size of all its records that have a value                 |
 | 8              | tombstone_bytes                | the size of its tombstones and clears                         |
 | 8 each         | rows, specials, key_blob_bytes | the lengths of the columns                                    |
-| 8 x rows       | places                         | `offset << 12 | size` as in a location, in file order         |
+| 8 x rows       | extents                        | `offset << 12 | size` as in a location, in file order         |
 | 4 x rows       | key lengths                    |                                                               |
 | 8 x specials   | special rows                   | the ascending numbers of rows that expire, delete or patch    |
 | 8 x specials   | special expiry                 | i64 expire_ms of each, as in its record; -2^63 for a          |
@@ -67,8 +67,8 @@ class Hint:
     __slots__ = (
         "_blob",
         "_expiries",
+        "_extents",
         "_lengths",
-        "_places",
         "_special_rows",
         "cleared",
         "clock_ms",
@@ -86,7 +86,7 @@ class Hint:
         self._reset()
 
     def _reset(self) -> None:
-        self._places = array("Q")
+        self._extents = array("Q")
         self._lengths = array("I")
         self._special_rows = array("Q")
         self._expiries = array("q")
@@ -100,12 +100,12 @@ class Hint:
 
     def __len__(self) -> int:
         """The number of rows."""
-        return len(self._places)
+        return len(self._extents)
 
     @property
     def size_bytes(self) -> int:
         """The size of the columns on disk."""
-        return 12 * len(self._places) + 16 * len(self._special_rows) + len(self._blob)
+        return 12 * len(self._extents) + 16 * len(self._special_rows) + len(self._blob)
 
     def add(self, record_type: int, expire_ms: int, key: bytes, offset: int, size: int) -> None:
         """Adds one record, which the caller has verified."""
@@ -120,9 +120,9 @@ class Hint:
         else:
             self.put_bytes += size
         if expire_ms:
-            self._special_rows.append(len(self._places))
+            self._special_rows.append(len(self._extents))
             self._expiries.append(expire_ms)
-        self._places.append(offset << OFFSET_SHIFT | min(size, SIZE_MASK))
+        self._extents.append(offset << OFFSET_SHIFT | min(size, SIZE_MASK))
         self._lengths.append(len(key))
         self._blob += key
 
@@ -133,7 +133,7 @@ class Hint:
                 self.add(*row)
             return
         self.put_bytes += records.size
-        self._places.extend(records.places())
+        self._extents.extend(records.extents())
         self._lengths.extend(map(len, records.keys))
         self._blob += b"".join(records.keys)
 
@@ -141,22 +141,22 @@ class Hint:
         """Records the length and the last frame of the sealed data file."""
         self.data_bytes, self.index, self.term, self.clock_ms = data_bytes, index, term, clock_ms
 
-    def keys_and_places(self, start_row: int, start_byte: int, count: int) -> tuple[list[bytes], array[int], int]:
-        """Returns the keys and places of up to `count` rows, and the end of their keys in the key column.
+    def keys_and_extents(self, start_row: int, start_byte: int, count: int) -> tuple[list[bytes], array[int], int]:
+        """Returns the keys and extents of up to `count` rows, and the end of their keys in the key column.
 
         `start_byte` is the offset of the first key in that column.
         """
         lengths = self._lengths[start_row : start_row + count]
         end_byte = start_byte + sum(lengths)
         keys = split_keys(self._blob[start_byte:end_byte], lengths)
-        return keys, self._places[start_row : start_row + count], end_byte
+        return keys, self._extents[start_row : start_row + count], end_byte
 
     def load_columns(self, columns: memoryview, rows: int, specials: int) -> None:
         """Loads the columns of a hint file whose lengths have been validated."""
         ends = list(accumulate((8 * rows, 4 * rows, 8 * specials, 8 * specials)))
         starts = [0, *ends]
         for column, start, end in zip(
-            (self._places, self._lengths, self._special_rows, self._expiries), starts, ends, strict=False
+            (self._extents, self._lengths, self._special_rows, self._expiries), starts, ends, strict=False
         ):
             column.frombytes(columns[start:end])
             if sys.byteorder != "little":
@@ -169,20 +169,20 @@ class Hint:
             keydir.clear()
         keys = split_keys(self._blob, self._lengths)
         if not self._special_rows:
-            keydir.load(number, keys, self._places)
+            keydir.load(number, keys, self._extents)
             return
         expiries = [0] * len(keys)
         for row, expire_ms in zip(self._special_rows, self._expiries, strict=True):
             expiries[row] = expire_ms
         base = number << NUMBER_SHIFT
         bucket_of, put, delete = keydir.bucket_of, keydir.put, keydir.delete
-        for key, place, expire_ms in zip(keys, self._places, expiries, strict=True):
+        for key, extent, expire_ms in zip(keys, self._extents, expiries, strict=True):
             if expire_ms == _TOMBSTONE:
                 delete(bucket_of(key), key)
             elif expire_ms == _CLEAR:
                 keydir.clear(key)
             else:
-                put(bucket_of(key), key, base | place, expire_ms)
+                put(bucket_of(key), key, base | extent, expire_ms)
 
     def equals(self, other: Hint) -> bool:
         """Whether both hints have the same content."""
@@ -199,7 +199,7 @@ class Hint:
 
     def _write(self, fd: int, seed: int, disk: Disk) -> None:
         columns: list[array[int] | bytearray] = [
-            _little(self._places),
+            _little(self._extents),
             _little(self._lengths),
             _little(self._special_rows),
             _little(self._expiries),
@@ -219,7 +219,7 @@ class Hint:
 
     def _summed(self, column_crc: int, seed: int) -> bytes:
         last_frame = (self.data_bytes, self.index, self.term, self.clock_ms)
-        sizes = (self.put_bytes, self.tombstone_bytes, len(self._places), len(self._special_rows), len(self._blob))
+        sizes = (self.put_bytes, self.tombstone_bytes, len(self._extents), len(self._special_rows), len(self._blob))
         return _COLUMN_CRC.pack(column_crc) + _SUMMED.pack(seed, self.cleared, *last_frame, *sizes)
 
 

@@ -185,7 +185,7 @@ class Keydir:
     def replay(self, number: int, records: Records) -> None:
         """Applies the records of file `number` in order."""
         if not records.specials:
-            self.load(number, records.keys, records.places())
+            self.load(number, records.keys, records.extents())
             return
         bucket_of = self.bucket_of
         for record_type, expire_ms, key, offset, size in records.rows():
@@ -196,9 +196,9 @@ class Keydir:
             else:
                 self.put(bucket_of(key), key, locate(number, offset, size), expire_ms)
 
-    def load(self, number: int, keys: list[bytes], places: Iterable[int]) -> None:
-        """Applies puts without expiry from file `number`. `places` are their locations without the file number."""
-        locations = map(or_, places, [number << NUMBER_SHIFT] * len(keys))
+    def load(self, number: int, keys: list[bytes], extents: Iterable[int]) -> None:
+        """Applies puts without expiry from file `number`. `extents` are their locations without the file number."""
+        locations = map(or_, extents, [number << NUMBER_SHIFT] * len(keys))
         buckets = map(self.buckets.__getitem__, map(self.bucket_of, keys))
         deque(map(dict.__setitem__, buckets, keys, locations), maxlen=0)
         if self.expires:

@@ -52,7 +52,7 @@ NEVER = float("-inf")
 SLICE_HEADERS = 500  # record headers read per slice, for sizes that the keydir lacks
 SMALL_FILES = 4
 """This many adjacent small files (at most an eighth of a segment each) are merged even without dead bytes."""
-NO_ROOM_RUNS = 60
+NO_SPACE_RUNS = 60
 """The number of `Bitcask.maintain` runs that skip merges, or hints, after one ran out of space."""
 RECLAIM_DEAD_RATIO = 0.1
 """The fallback for `merge_dead_ratio` when a reclaim finds nothing to merge with that."""
@@ -72,7 +72,7 @@ class Maintenance:
         self._choice_due = False
         self._runs = 0
         self._merges_from = self._hints_from = 0  # the first run that may try each again
-        self._damaged: set[Path] = set()
+        self._corrupt_files: set[Path] = set()
         self.reclaiming = False
         self.reclaims_wholly = False
 
@@ -94,7 +94,7 @@ class Maintenance:
             except BaseException as error:
                 self._steps = self._task = None
                 if isinstance(error, Damaged):
-                    self._damaged.add(error.file)
+                    self._corrupt_files.add(error.file)
                     self._tallied_at = NEVER  # so that the next run chooses among the other files
                 if error is not task_error:  # the caller has already seen a task's error
                     raise
@@ -173,7 +173,7 @@ class Maintenance:
         except OSError as error:
             self._raise_unless_disk_full(error)
             log.warning("no_room_to_merge", file=str(run[0].path), files=len(run), error=str(error))
-            self._merges_from = self._runs + NO_ROOM_RUNS
+            self._merges_from = self._runs + NO_SPACE_RUNS
             self._tallied_at = NEVER
 
     def _raise_unless_disk_full(self, error: OSError) -> None:
@@ -187,7 +187,7 @@ class Maintenance:
         """Returns the files that are ready to get a hint."""
         if self._runs < self._hints_from:
             return []
-        return [file for file in self._settled() if not (file.hinted or file.path in self._damaged)]
+        return [file for file in self._settled() if not (file.hinted or file.path in self._corrupt_files)]
 
     def _write_hint(self, file: DataFile) -> Steps:
         hint = Hint()
@@ -214,7 +214,7 @@ class Maintenance:
                 raise
             self._raise_unless_disk_full(error)
             log.warning("no_room_for_hint", file=str(file.path), error=str(error))
-            self._hints_from = self._runs + NO_ROOM_RUNS
+            self._hints_from = self._runs + NO_SPACE_RUNS
             return
         file.hinted = True
         hint.copy_sizes_to(file)
@@ -278,14 +278,14 @@ class Maintenance:
         self._choice_due = True
 
     def _sum_live_bytes(self, part: list[int], live: Counter[int]) -> Steps:
-        places = Counter(map(and_, part, repeat(_ALL_BUT_OFFSET)))  # few distinct values, because record sizes repeat
-        for place, count in places.items():
-            live[place >> NUMBER_SHIFT] += (place & SIZE_MASK) * count
-        if any(place & SIZE_MASK == SIZE_MASK for place in places):
+        counts = Counter(map(and_, part, repeat(_ALL_BUT_OFFSET)))  # few distinct values, because record sizes repeat
+        for masked, count in counts.items():
+            live[masked >> NUMBER_SHIFT] += (masked & SIZE_MASK) * count
+        if any(masked & SIZE_MASK == SIZE_MASK for masked in counts):
             large = [location for location in part if location & SIZE_MASK == SIZE_MASK]
             for headers, location in enumerate(large, 1):
                 file = self._cask.numbered[location >> NUMBER_SHIFT]
-                if file is not None and file.path not in self._damaged:
+                if file is not None and file.path not in self._corrupt_files:
                     size = record.size_at(file.contents(ahead_bytes=0), offset_of(location))
                     live[file.number] += size - SIZE_MASK
                 if headers % SLICE_HEADERS == 0:
@@ -325,7 +325,7 @@ class Maintenance:
         return file.live_bytes + (file.tombstone_bytes if hides else 0)
 
     def _can_merge(self, file: DataFile, needed: int) -> bool:
-        return file.path not in self._damaged and needed <= self._cask.spare_bytes
+        return file.path not in self._corrupt_files and needed <= self._cask.spare_bytes
 
     def _is_dirty(self, file: DataFile, needed: int, dead_ratio: float) -> bool:
         """Whether the file's dead fraction exceeds `dead_ratio`.

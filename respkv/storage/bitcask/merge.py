@@ -130,18 +130,18 @@ class Merge:
             self._copy_near(file, contents, near)
             yield None
 
-    def _copy_near(self, file: DataFile, contents: Contents, places: list[tuple[int, int]]) -> None:
+    def _copy_near(self, file: DataFile, contents: Contents, locations: list[tuple[int, int]]) -> None:
         """Verifies and copies nearby records, given as (offset, size) in order. Raises `Damaged`."""
-        start, end = places[0][0], sum(places[-1])
-        if sum(size for _, size in places) * _DENSE >= end - start:
+        start, end = locations[0][0], sum(locations[-1])
+        if sum(size for _, size in locations) * _DENSE >= end - start:
             span = contents[start:end]
-            records = [span[offset - start : offset - start + size] for offset, size in places]
+            records = [span[offset - start : offset - start + size] for offset, size in locations]
         else:
-            records = [contents[offset : offset + size] for offset, size in places]
-        for (offset, _), data in zip(places, records, strict=True):
+            records = [contents[offset : offset + size] for offset, size in locations]
+        for (offset, _), data in zip(locations, records, strict=True):
             if crc32(data) != record.CRC_RESIDUE:
                 raise Damaged(file.path, offset, "a record is corrupt")
-        rows = [row_at(data, 0, offset, size) for (offset, size), data in zip(places, records, strict=True)]
+        rows = [row_at(data, 0, offset, size) for (offset, size), data in zip(locations, records, strict=True)]
         self._copy_rows(file, rows, records)
 
     def _copy_by_file_scan(self) -> Steps:
@@ -164,18 +164,18 @@ class Merge:
         """Returns the rows of the records that the merge must keep."""
         keys, base = records.keys, file.number << NUMBER_SHIFT
         buckets = map(self._cask.buckets.__getitem__, map(self._cask.bucket_of, keys))
-        places = list(map(dict.get, buckets, keys))
-        chains = {place for place in places if place is not None and place >= CHAIN_MIN}
+        locations = list(map(dict.get, buckets, keys))
+        chains = {location for location in locations if location is not None and location >= CHAIN_MIN}
         linked = {link for chain in chains for link in links(chain)}
         needed = [
             position
-            for position, (place, at) in enumerate(zip(places, records.places(), strict=True))
-            if place == base | at or base | at in linked
+            for position, (location, at) in enumerate(zip(locations, records.extents(), strict=True))
+            if location == base | at or base | at in linked
         ]
         hiding = []
         if self._hides:
             for position, (record_type, _) in records.specials.items():
-                if record_type == record.CLEAR or (record_type == record.TOMBSTONE and places[position] is None):
+                if record_type == record.CLEAR or (record_type == record.TOMBSTONE and locations[position] is None):
                     hiding.append(position)
         return [records.row(position) for position in sorted(needed + hiding)]
 
@@ -255,11 +255,11 @@ class Merge:
         base = number << NUMBER_SHIFT
         next_byte = 0
         for row in range(0, len(self._hint), SLICE_RECORDS):
-            keys, places, next_byte = self._hint.keys_and_places(row, next_byte, SLICE_RECORDS)
+            keys, locations, next_byte = self._hint.keys_and_extents(row, next_byte, SLICE_RECORDS)
             originals = self._originals[row : row + SLICE_RECORDS]
-            for key, place, original in zip(keys, places, originals, strict=True):
+            for key, location, original in zip(keys, locations, originals, strict=True):
                 if original:
-                    self._cask.relocate(key, original, base | place)
+                    self._cask.relocate(key, original, base | location)
             yield None
 
     def _retire_originals(self) -> None:

@@ -24,7 +24,7 @@ from respkv.storage.bitcask.tail import Tail
 from respkv.storage.cache import ReadCache
 from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK
 from respkv.storage.delta import BadDelta, Piece, changed, combine, expiry_of, length_of
-from respkv.storage.engine import LONG_BYTES, Measure
+from respkv.storage.engine import LARGE_BYTES, Measure
 from respkv.storage.errors import Damaged, Failed
 from respkv.storage.record import HEADER_BYTES, OVERHEAD_BYTES, STRING, TRAILER_BYTES, Record
 
@@ -50,7 +50,7 @@ class Reader:
         """The data files by their number in a location; None once no location refers to that file."""
         self.cache = ReadCache(cache_bytes - cache_bytes // 3)
         """Recently read strings."""
-        self._cached, self._add_to_cache = self.cache.at_hand, self.cache.add
+        self._cached, self._add_to_cache = self.cache.get_cached, self.cache.add
         self._tail = Tail(cache_bytes // 3)
         self._measured: dict[int, tuple[int, int]] = {}  # location -> verified type and value length
         self.closed = False
@@ -156,9 +156,9 @@ class Reader:
             file = self.numbered[location >> NUMBER_SHIFT]
             data = self._read(file.fd, size, location >> OFFSET_SHIFT & OFFSET_MASK)  # type: ignore[union-attr]
         except OSError as error:
-            raise self._damage(location, error) from error
+            raise self._corruption(location, error) from error
         if crc32(data) != _CRC_RESIDUE or not data.startswith(key, 17):
-            raise self._damage(location)
+            raise self._corruption(location)
         return data
 
     def _record_at(self, location: int, key: bytes) -> Record:
@@ -168,7 +168,7 @@ class Reader:
         else:
             found = self._read_large(location, key)
         if found is None:
-            raise self._damage(location)
+            raise self._corruption(location)
         return found
 
     def _read_large(self, location: int, key: bytes) -> Record | None:
@@ -177,7 +177,7 @@ class Reader:
         try:
             found = record.read(file.contents(ahead_bytes=0), offset_of(location), file.size)
         except Damaged as error:
-            raise self._damage(location, error) from error
+            raise self._corruption(location, error) from error
         return found[1] if found is not None and found[0] == key else None
 
     def _combine(self, entry: int, base_bytes: int, deltas: list[Record]) -> tuple[int, list[Piece]]:
@@ -185,7 +185,7 @@ class Reader:
         try:
             return combine(base_bytes, [delta.value for delta in deltas])
         except BadDelta as bad:
-            raise self._damage(links(entry)[-2 - bad.position], bad) from bad
+            raise self._corruption(links(entry)[-2 - bad.position], bad) from bad
 
     def deltas_of(self, key: bytes) -> list[bytes]:
         """Returns the values of the deltas of `key`, oldest first."""
@@ -198,15 +198,15 @@ class Reader:
         return [self._measure_at(link, key)[1] for link in links(entry)[:-1]]
 
     def measure(self, key: bytes, bucket: int) -> Measure | None:
-        """Returns the metadata of `key` if its value has at least `LONG_BYTES`, otherwise None."""
+        """Returns the metadata of `key` if its value has at least `LARGE_BYTES`, otherwise None."""
         entry = self.buckets[bucket].get(key, 0)
-        if entry & SIZE_MASK < min(SIZE_MASK, LONG_BYTES + OVERHEAD_BYTES + len(key)):
+        if entry & SIZE_MASK < min(SIZE_MASK, LARGE_BYTES + OVERHEAD_BYTES + len(key)):
             return None
         *deltas, base = links(entry)
         record_type, value_bytes = self._measure_at(base, key)
         if record_type == STRING:
             value_bytes = self._length_after(deltas, key) or value_bytes
-        return Measure(record_type, self.expires.get(key, 0), value_bytes) if value_bytes >= LONG_BYTES else None
+        return Measure(record_type, self.expires.get(key, 0), value_bytes) if value_bytes >= LARGE_BYTES else None
 
     def _measure_at(self, location: int, key: bytes) -> tuple[int, int]:
         """Returns the type and value length of one record.
@@ -252,9 +252,9 @@ class Reader:
         try:
             return record.fingerprint_at(self._file_of(entry).contents(ahead_bytes=0), offset_of(entry))
         except Damaged as error:
-            raise self._damage(entry, error) from error
+            raise self._corruption(entry, error) from error
 
-    def read_long(self, key: bytes, bucket: int, value_bytes_min: int) -> LongRead | None:
+    def read_long(self, key: bytes, bucket: int, value_bytes_min: int) -> LargeValueReader | None:
         """Starts a streaming read of `key`.
 
         Returns None if the value is smaller than `value_bytes_min`, if it is a single record of less than 4 KiB, or if
@@ -265,7 +265,7 @@ class Reader:
             return None
         *delta_locations, base = links(entry)
         file, offset = self._file_of(base), offset_of(base)
-        damaged = partial(self._damage_of, file, offset)
+        damaged = partial(self._corruption_at, file, offset)
         try:
             record_type, expire_ms, _, value_bytes = record.header_at(file.contents(ahead_bytes=0), offset)
         except Damaged as error:
@@ -278,18 +278,20 @@ class Reader:
         if deltas:
             expire_ms = expiry_of(deltas[-1].expire_ms)
         changes = self._combine(entry, value_bytes, deltas)
-        return LongRead(file.path, offset, key, record_type, expire_ms, value_bytes, changes, damaged, self._read)
+        return LargeValueReader(
+            file.path, offset, key, record_type, expire_ms, value_bytes, changes, damaged, self._read
+        )
 
     def _file_of(self, location: int) -> DataFile:
         file = self.numbered[location >> NUMBER_SHIFT]
         assert file is not None
         return file
 
-    def _damage(self, location: int, error: OSError | Damaged | BadDelta | None = None) -> Damaged:
+    def _corruption(self, location: int, error: OSError | Damaged | BadDelta | None = None) -> Damaged:
         self._check_open()
-        return self._damage_of(self._file_of(location), offset_of(location), error)
+        return self._corruption_at(self._file_of(location), offset_of(location), error)
 
-    def _damage_of(self, file: DataFile, offset: int, error: OSError | Damaged | BadDelta | None = None) -> Damaged:
+    def _corruption_at(self, file: DataFile, offset: int, error: OSError | Damaged | BadDelta | None = None) -> Damaged:
         """Builds the error for a corrupt record, and calls `on_damage` unless the file is already closed or merged."""
         reason = "a live record " + ("is corrupt" if error is None else f"cannot be read: {error}")
         damaged = Damaged(file.path, offset, reason)
@@ -313,7 +315,7 @@ class Reader:
         return list(self.buckets[bucket])
 
 
-class LongRead:
+class LargeValueReader:
     """A streaming read of one value. Later writes, deletions and merges do not affect it.
 
     It holds the file open: iterate over it once, to the end, or close it.
@@ -338,7 +340,7 @@ class LongRead:
         self.expire_ms = expire_ms
         self.value_bytes, self._pieces = changes
         self._base_bytes = base_bytes
-        self._damaged = damaged
+        self._make_error = damaged
         self._read = read
         self._offset = offset
         self._key = key
@@ -358,10 +360,10 @@ class LongRead:
                 piece = self._read(self._fd, min(_PIECE_BYTES, end - at), at)
                 crc, at = crc32(piece, crc), at + len(piece)
                 if not piece or (at == end and not self._is_intact(crc, head, end)):
-                    raise self._damaged(None)
+                    raise self._make_error(None)
                 yield piece
         except OSError as error:
-            raise self._damaged(error) from error
+            raise self._make_error(error) from error
         finally:
             self.close()
 

@@ -292,8 +292,8 @@ class Recovery:
                     self._rewrite_seal(file)
                 file.synced_length = file.length
                 continue
-            room = file.length + FRAME_HEAD_BYTES + 1
-            wanted = max(room, self._segment_bytes if file is self.files[-1] else file.size)
+            available = file.length + FRAME_HEAD_BYTES + 1
+            wanted = max(available, self._segment_bytes if file is self.files[-1] else file.size)
             if file.size < wanted:
                 file.truncate(wanted)
             self._rewrite_unsynced(file)

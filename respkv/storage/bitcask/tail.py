@@ -40,12 +40,12 @@ class Tail:
             self.skip(number, offset + len(data))
             return
         at = offset & self.mask
-        room = size - at
-        if len(data) <= room:
+        available = size - at
+        if len(data) <= available:
             ring[at : at + len(data)] = data
         else:
-            ring[at:] = data[:room]
-            ring[: len(data) - room] = data[room:]
+            ring[at:] = data[:available]
+            ring[: len(data) - available] = data[available:]
         start = number << NUMBER_SHIFT
         if self.end != start + (1 << NUMBER_SHIFT):  # another file
             self.least, self.end = start | offset << OFFSET_SHIFT, start + (1 << NUMBER_SHIFT)

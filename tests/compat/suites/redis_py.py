@@ -98,7 +98,7 @@ def main() -> None:
                     cluster = stack.enter_context(
                         running_cluster(Path(name, "cluster"), shards=asked.shards, **shape, **options)
                     )
-                    cluster.wait_home()
+                    cluster.wait_preferred_leaders()
                     nodes, port = cluster.nodes, CLUSTER_PORT
                 outcomes = run(asked, port, len(nodes), log)
                 for node in nodes:

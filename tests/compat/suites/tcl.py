@@ -283,7 +283,7 @@ def server(kind: str, settings: dict[str, str]) -> Iterator[tuple[list[int], lis
             return
         shards = int(settings.pop("SHARDS", "1"))
         with running_cluster(Path(name), nodes=int(kind), shards=shards, **FAST | STAY | settings) as cluster:
-            cluster.wait_home()
+            cluster.wait_preferred_leaders()
             yield [node.port for node in reversed(cluster.nodes)], cluster.nodes
 
 

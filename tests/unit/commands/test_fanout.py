@@ -32,7 +32,7 @@ class ThreeShards:
         self.calls: Counter[int] = Counter()
 
     def __call__(self, args: list[bytes]) -> Any:
-        strategy = resolve(args).spread
+        strategy = resolve(args).fan_out
         assert strategy is not None
         try:
             parts = strategy.split(args, slot_of, self.slots, range(3))
@@ -138,7 +138,7 @@ def test_only_the_shards_that_own_the_keys_are_contacted(three: ThreeShards) -> 
 )  # fmt: skip
 def test_replies_when_shards_fail(line: bytes, replies: list[Any], expected: Any) -> None:
     args = line.split()
-    strategy = COMMANDS[args[0]].spread
+    strategy = COMMANDS[args[0]].fan_out
     assert strategy is not None
     parts = [(0, args), (1, args)]
     assert strategy.merge(args, parts, replies, slot_of) == expected
@@ -150,13 +150,13 @@ def test_replies_when_shards_fail(line: bytes, replies: list[Any], expected: Any
 )
 def test_without_shards_the_keyspace_is_empty(line: bytes, reply: Any) -> None:
     args = line.split()
-    strategy = COMMANDS[args[0]].spread
+    strategy = COMMANDS[args[0]].fan_out
     assert strategy is not None
     assert strategy.split(args, slot_of, [], []) == []
     assert strategy.merge(args, [], [], slot_of) == reply
 
 
 def test_commands_without_a_strategy_stay_in_one_slot() -> None:
-    spreading = {spec.name for name, spec in COMMANDS.items() if spec.spread}
+    spreading = {spec.name for name, spec in COMMANDS.items() if spec.fan_out}
     assert spreading == {"mget", "mset", "del", "unlink", "exists", "touch", "keys", "scan", "randomkey", "dbsize",
                          "flushall", "flushdb", "swapdb"}  # fmt: skip

@@ -140,7 +140,7 @@ def test_every_redis_encoding_is_decoded(form: Form) -> None:
 
 @pytest.mark.parametrize("form", FORMS, ids=str)
 def test_every_encoding_can_be_skipped(form: Form) -> None:
-    source = Reader(form.body + b"more", 0, len(form.body) + 4, version=10, room_bytes=LIMIT)
+    source = Reader(form.body + b"more", 0, len(form.body) + 4, version=10, available_bytes=LIMIT)
     skip_value(form.code, source)
     assert source.take(4) == b"more"
 

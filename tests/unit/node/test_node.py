@@ -28,10 +28,10 @@ def test_shutdown_transfers_leadership_then_drains_clients_then_peers() -> None:
     node.core.peers.leave = AsyncMock(side_effect=lambda: events.append("leave"))
     node.core.peers.stop = AsyncMock()
     client = MagicMock()
-    client.close_when_answered.side_effect = lambda: events.append("close")
+    client.close_when_drained.side_effect = lambda: events.append("close")
     node.core.server.clients = {1: client}
     asyncio.run(Node._shut_down(node))
-    assert events == [node._is_transferring, "close", node._busy, "leave", node._owes_responses]
+    assert events == [node._is_transferring, "close", node._busy, "leave", node._has_pending_responses]
 
 
 @pytest.mark.parametrize(
@@ -40,10 +40,12 @@ def test_shutdown_transfers_leadership_then_drains_clients_then_peers() -> None:
 )
 def test_a_node_is_busy_while_a_peer_or_client_waits_for_it(leads: int, owes: int, waits: int, busy: bool) -> None:
     group = SimpleNamespace(leader=bool(leads), transferring="n2")
-    replica = SimpleNamespace(group=group, proposer=SimpleNamespace(outcomes=SimpleNamespace(owes=bool(owes))))
+    replica = SimpleNamespace(
+        group=group, handle=SimpleNamespace(inflight=SimpleNamespace(has_pending_responses=bool(owes)))
+    )
     server = SimpleNamespace(busy_clients=lambda: [object()] * waits)
     node = Node.__new__(Node)
-    node.core = cast("Any", SimpleNamespace(replicas={0: replica}, server=server, proposers=[]))
+    node.core = cast("Any", SimpleNamespace(replicas={0: replica}, server=server, handles=[]))
     assert node._busy() is busy
 
 

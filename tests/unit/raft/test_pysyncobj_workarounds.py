@@ -385,7 +385,7 @@ def test_the_scenario_fails_without_the_workaround(make: Make, monkeypatch: Patc
 def _for(defect: Defect, make: Make) -> Make:
     if defect.scenario.__module__ != test_handle.__name__:
         return make
-    return lambda *args, **options: make(*args, proposers=True, **options)
+    return lambda *args, **options: make(*args, handles=True, **options)
 
 
 def test_the_librarys_membership_changes_are_disabled(make: Make) -> None:

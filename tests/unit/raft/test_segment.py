@@ -17,10 +17,10 @@ from respkv.raft.segment import (
     Head,
     JournalCorrupt,
     encode_frame,
+    frame_key_of,
     list_segments,
     scan,
     segment_path,
-    stamp_of,
 )
 
 SALT = bytes(range(16))
@@ -39,7 +39,7 @@ def laid_out(number: int, *turns: Turn, fresh: bool, salt: bytes = SALT) -> list
     head = Head(salt, number, fresh)
     data, parts = head.encode(), []
     for turn in turns:
-        parts.append(encode_frame(head.stamp, len(data), *turn))
+        parts.append(encode_frame(head.frame_key, len(data), *turn))
         data += parts[-1]
     return [data[: HEAD_BYTES + len(parts[0])], *parts[1:]]
 
@@ -70,14 +70,14 @@ def test_a_header_is_magic_salt_number_fresh_and_crc() -> None:
 
 def test_a_frame_is_mark_crc_length_sequence_synced_and_body() -> None:
     body = entry(2)
-    mark, seed = stamp = stamp_of(SALT, 5)
-    frame = encode_frame(stamp, 1000, 7, 5, [body])
+    mark, seed = frame_key = frame_key_of(SALT, 5)
+    frame = encode_frame(frame_key, 1000, 7, 5, [body])
     rest = struct.pack("<QQQ", len(body), 7, 5)
     assert frame == mark + struct.pack("<I", crc32(rest + body, (seed + 1000) % 2**32)) + rest + body
 
 
 def test_marks_and_seeds_differ_by_salt_and_number() -> None:
-    stamps = [stamp_of(salt, number) for salt in (SALT, bytes(16)) for number in range(100)]
+    stamps = [frame_key_of(salt, number) for salt in (SALT, bytes(16)) for number in range(100)]
     assert len({mark for mark, _ in stamps}) == len({seed for _, seed in stamps}) == 200
 
 
@@ -183,8 +183,8 @@ def test_a_client_cannot_forge_a_frame_without_the_salt(tmp_path: Path) -> None:
     first, second = laid_out(1, (1, 0, []), (2, 1, [entry(2)]), fresh=True)
     at = len(first) + len(second)
     rest = struct.pack("<QQQ", 0, 1 << 60, 1 << 60)
-    marks = (MAGIC[:4], MAGIC[4:], b"RJF1", stamp_of(b"", 1)[0], stamp_of(bytes(16), 1)[0])
-    seeds = (0, at, stamp_of(b"", 1)[1] + at, stamp_of(bytes(16), 1)[1] + at)
+    marks = (MAGIC[:4], MAGIC[4:], b"RJF1", frame_key_of(b"", 1)[0], frame_key_of(bytes(16), 1)[0])
+    seeds = (0, at, frame_key_of(b"", 1)[1] + at, frame_key_of(bytes(16), 1)[1] + at)
     for mark in marks:
         for seed in seeds:
             write(tmp_path, 1, first, second, mark + struct.pack("<I", crc32(rest, seed % 2**32)) + rest, pad=64)

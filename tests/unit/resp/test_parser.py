@@ -313,7 +313,7 @@ def test_a_command_of_many_arguments() -> None:
 def test_a_large_argument_is_assembled_from_chunks_of_any_size(
     monkeypatch: pytest.MonkeyPatch, portion: int, value_bytes: int
 ) -> None:
-    monkeypatch.setattr(strict, "LONG_BYTES", 8)
+    monkeypatch.setattr(strict, "LARGE_BYTES", 8)
     value = bytes(range(33, 33 + value_bytes))
     commands = [[b"SET", b"a", value], [b"PING"], [b"MSET", b"b", value, b"c", value[::-1]], [b"GET", b"c"]]
     data = encode_commands(commands)

@@ -25,7 +25,7 @@ class Requester:
         self.silent = silent
         self.asked: list[str] = []
         self.non_replica = NonReplica()
-        self.acks = Acks("x", [self.non_replica.proposer], self._send)
+        self.acks = Acks("x", [self.non_replica.handle], self._send)
 
     def _send(self, peer: str, message: Any) -> bool:
         if peer not in self.non_replica.links:
@@ -91,4 +91,4 @@ def test_a_follower_responds_with_its_leader() -> None:
 @pytest.mark.parametrize("hint", [["b"], ["b", 1, 2], [1, 2], "b"])
 def test_a_malformed_hint_breaks_the_link(hint: Any) -> None:
     with pytest.raises(BadMessage):
-        Acks("x", [NonReplica().proposer], lambda *_: True).receive("a", [ACKS_NOT_LEADER, 0, 1, hint])
+        Acks("x", [NonReplica().handle], lambda *_: True).receive("a", [ACKS_NOT_LEADER, 0, 1, hint])

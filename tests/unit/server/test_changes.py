@@ -61,11 +61,11 @@ class Node:
             SimpleNamespace(leader=shard in led, readable=shard in led, nodes=("a", "b"), confirmed=now.at, term=3)
             for shard in range(SHARDS)
         ]
-        proposers = [SimpleNamespace(shard=shard, group=self.groups[shard]) for shard in range(SHARDS)]
+        handles = [SimpleNamespace(shard=shard, group=self.groups[shard]) for shard in range(SHARDS)]
         self.messages = PeerMessages(self.peers)  # type: ignore[arg-type]
         slots = [slot % SHARDS for slot in range(16384)]
         self.tracking = Tracking(self.clients, outbox, slots, SHARDS, "life")  # type: ignore[arg-type]
-        self.feed = Feed("me", proposers, self.messages, self.tracking)  # type: ignore[arg-type]
+        self.feed = Feed("me", handles, self.messages, self.tracking)  # type: ignore[arg-type]
         keys = [b"%d" % number for number in range(100)]
         self.key = [next(key for key in keys if slot_of(key) % SHARDS == shard) for shard in range(SHARDS)]
 
@@ -83,7 +83,7 @@ class Node:
 
     def invalidations(self) -> list[Any]:
         """Returns the (connection, encoded message) pairs that were pushed since the last call."""
-        self.tracking.end_turn()
+        self.tracking.end_iteration()
         pushed, self.pushed = self.pushed, []
         return pushed
 

@@ -15,7 +15,7 @@ from respkv.config import Config, Live
 from respkv.fileio.disk import Disk
 from respkv.keyspace.collections.streams import StreamValue
 from respkv.reply import RespError
-from respkv.server.limits.disk_space import DiskSpaceMonitor, refusal_at
+from respkv.server.limits.disk_space import DiskSpaceMonitor, restriction_for
 from tests.support.one_shard import OneShard
 
 HEADROOM = 256 << 20
@@ -25,12 +25,12 @@ class Shard:
     """A fake shard handle that records the admission limits it is given."""
 
     def __init__(self) -> None:
-        self.refusals: list[Any] = []
+        self.restrictions: list[Any] = []
         self.machine = None
 
     def refuse(self, resource: str, refusal: Any) -> None:
         assert resource == "disk"
-        self.refusals.append(refusal)
+        self.restrictions.append(refusal)
 
 
 class FakeDisk(Disk):
@@ -50,7 +50,7 @@ class FakeDisk(Disk):
     ],
 )
 def test_fewer_commands_are_admitted_as_the_disk_fills(free_mb: int, admitted: str, refused: str) -> None:
-    refusal = refusal_at(free_mb << 20, HEADROOM)
+    refusal = restriction_for(free_mb << 20, HEADROOM)
 
     def is_refused(name: str) -> bool:
         return refusal is not None and COMMANDS[name.encode()].growth >= refusal.least
@@ -133,8 +133,8 @@ def test_low_space_and_recovery_are_each_logged_once(tmp_path: Path, capsys: pyt
     headroom = DiskSpaceMonitor(Live(Config(dir=tmp_path, disk_headroom_bytes=HEADROOM)), disk, shards)
     for free_mb in (300, 200, 100, 10, 100, 300):
         disk.free = free_mb << 20
-        headroom.look()
-    least = [None if refusal is None else refusal.least for refusal in shard.refusals[::2]]
+        headroom.poll()
+    least = [None if refusal is None else refusal.least for refusal in shard.restrictions[::2]]
     assert least == [None, Growth.ADDS, Growth.REWRITES, Growth.FEW_BYTES, Growth.REWRITES, None]
     lines = capsys.readouterr().out
     assert lines.count("disk_nearly_full") == lines.count("disk_has_room_again") == 1
@@ -159,14 +159,14 @@ def test_engines_reclaim_space_one_at_a_time_while_space_is_low(tmp_path: Path) 
     disk = FakeDisk()
     disk.free = HEADROOM
     headroom = DiskSpaceMonitor(Live(Config(dir=tmp_path, disk_headroom_bytes=HEADROOM)), disk, shards)
-    headroom.look()
+    headroom.poll()
     assert not any(engine.reclaiming for engine in engines)
     assert {engine.reserve_bytes for engine in engines} == {HEADROOM // 4}
     disk.free -= 1
     order = []
     for _ in range(6):
-        headroom.look()
-        headroom.look()
+        headroom.poll()
+        headroom.poll()
         (at,) = [at for at, engine in enumerate(engines) if engine.reclaiming]
         engines[at].reclaiming = False
         order.append(at)
@@ -177,9 +177,9 @@ def test_engines_reclaim_space_one_at_a_time_while_space_is_low(tmp_path: Path) 
 def test_a_failed_free_space_query_changes_nothing_and_is_logged_once(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    proposer: Any = SimpleNamespace(refusal="unchanged")
-    headroom = DiskSpaceMonitor(Live(Config(dir=tmp_path / "moved")), Disk(), [proposer])
+    handle: Any = SimpleNamespace(restriction="unchanged")
+    headroom = DiskSpaceMonitor(Live(Config(dir=tmp_path / "moved")), Disk(), [handle])
     for _ in range(3):
-        headroom.look()
-    assert proposer.refusal == "unchanged"
+        headroom.poll()
+    assert handle.restriction == "unchanged"
     assert capsys.readouterr().out.count("disk_usage_unknown") == 1

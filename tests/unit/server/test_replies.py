@@ -74,7 +74,7 @@ def test_a_cross_client_batch_replies_directly_only_to_idle_clients(writer: Repl
     batch.done()
     reply = batch.encoded_for(first)
     assert cast("bytes", reply).startswith(b"-TIMEOUT" if fails else b"+OK\r\n")
-    assert writer.posted == [(first, reply), (last, reply)]
+    assert writer.queued == [(first, reply), (last, reply)]
     assert not first.reply_queue
     assert not last.reply_queue
     for connection in (paused, closing, half_closed, subscriber):
@@ -88,7 +88,7 @@ def test_a_large_reply_to_an_unpipelined_command_is_written_in_chunks(writer: Re
     batch.replies.append(b"")
     batch.put(0, LargeBulk(4, [b"lo", b"ng"]))
     batch.done()
-    assert (client.flush_scheduled, writer.posted) == (True, [])
+    assert (client.flush_scheduled, writer.queued) == (True, [])
     assert b"".join(batch.encoded_for(client)) == b"$4\r\nlong\r\n"  # type: ignore[arg-type]
 
 
@@ -99,7 +99,7 @@ def test_a_flush_brings_the_bytes_in_flight_back_to_zero(writer: ReplyWriter) ->
     batch.replies.append(OK)
     client.reply_queue.add(PipelineBatch(client, 10, [OK], []))
     client.flush()
-    assert (client.reply_queue.command_bytes, writer.posted) == (0, [(client, OK + OK)])
+    assert (client.reply_queue.command_bytes, writer.queued) == (0, [(client, OK + OK)])
 
 
 def test_later_reads_wait_for_a_log_entry_of_a_fan_out_or_multi_step_command(writer: ReplyWriter) -> None:
@@ -107,11 +107,11 @@ def test_later_reads_wait_for_a_log_entry_of_a_fan_out_or_multi_step_command(wri
     client, unused = connect(writer), cast("Any", None)
     idle_steps = type("Idle", (MultiStepCall,), {"run": lambda self: iter(())})
     for start in (lambda call: FanOutCall(call, unused, [(0, []), (1, [])]), lambda call: idle_steps(call, call.batch)):
-        batch, proposer = PipelineBatch(client, 0, [b""], [[b"MGET"]]), cast("Any", object())
+        batch, handle = PipelineBatch(client, 0, [b""], [[b"MGET"]]), cast("Any", object())
         caller = start(Call(COMMANDS[b"MGET"], [], unused, client, batch, 0))
-        assert not has_writes_in_flight(client, batch, proposer)
-        caller.proposers.append(proposer)
-        assert has_writes_in_flight(client, batch, proposer)
+        assert not has_writes_in_flight(client, batch, handle)
+        caller.handles.append(handle)
+        assert has_writes_in_flight(client, batch, handle)
 
 
 def test_the_backlog_runs_and_reading_resumes_only_after_every_pause_reason_is_cleared(writer: ReplyWriter) -> None:

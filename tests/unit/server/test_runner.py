@@ -56,10 +56,10 @@ class Shard(Batcher):
         self.batcher = self
         self.command_counts = [0, 0]
         self.lease = SimpleNamespace(lease_until=float("inf"))
-        self.refusal: Any = None
+        self.restriction: Any = None
         self.leads = self.serves_reads = True
         self.cache = ReadCache(10_000)
-        self.at_hand = self.cache.at_hand
+        self.get_cached = self.cache.get_cached
         self.machine = self
         self.stored: dict[bytes, Any] = {}
         self.expiring: set[bytes] = set()
@@ -89,17 +89,17 @@ class Shard(Batcher):
 class Writer(ReplyWriter):
     """Keeps what would be written to sockets in `sent`."""
 
-    def send_posted(self) -> None:
-        self.sent, self.posted = self.posted, []
+    def send_queued(self) -> None:
+        self.sent, self.queued = self.queued, []
 
 
 class World:
     """A runner with shards that divide the slots evenly. `ran` records what was passed to `Connection.submit`."""
 
     def __init__(self, shards: int = 2) -> None:
-        self.proposers: list[Any] = [Shard() for _ in range(shards)]
+        self.handles: list[Any] = [Shard() for _ in range(shards)]
         topology: Any = SimpleNamespace(slots=[slot * shards // SLOTS for slot in range(SLOTS)])
-        self.router = SlotRouter(topology, "n1", self.proposers, (), Mock())
+        self.router = SlotRouter(topology, "n1", self.handles, (), Mock())
         self.stats = Stats()
         self.timekeeper = Timekeeper(self.stats)
         self.timekeeper.configure(cast("Any", SimpleNamespace(
@@ -120,7 +120,7 @@ class World:
         self.faults.append((connection, error))
 
     def shard(self, key: bytes) -> Shard:
-        return cast("Shard", self.router.proposer_of(key))
+        return cast("Shard", self.router.handle_of(key))
 
     def client(self, *, cluster_view: bool = False) -> Client:
         client = Client(
@@ -144,7 +144,7 @@ class Client(Connection):
             raise RuntimeError("a bug")
 
     def replies(self) -> bytes:
-        return b"".join(data for connection, data in self.writer.posted if connection is self)
+        return b"".join(data for connection, data in self.writer.queued if connection is self)
 
 
 @pytest.fixture
@@ -161,11 +161,11 @@ def test_a_small_read_schedules_a_loop_iteration_and_waits_for_it(world: World) 
     first.data_received(get(b"a"))
     first_woke = world.woken
     second.data_received(get(b"a"))
-    assert (first_woke, world.woken, world.writer.posted) == (1, 1, [])
+    assert (first_woke, world.woken, world.writer.queued) == (1, 1, [])
     world.runner.run_arrived()
     assert first.replies() == second.replies() == b"$1\r\n1\r\n"
     world.runner.run_arrived()
-    assert len(world.writer.posted) == 2
+    assert len(world.writer.queued) == 2
 
 
 def test_publish_does_not_overtake_an_earlier_subscribe(world: World) -> None:
@@ -325,7 +325,7 @@ def test_a_read_that_cannot_be_answered_immediately_leaves_the_batched_route(
     client.data_received((b"x\r\n" if what == "within a command" else b"") + command(name, key))
     world.runner.run_arrived()
     assert world.ran[-1] == (client, [name, key])
-    assert world.writer.posted == []
+    assert world.writer.queued == []
     assert (world.stats.hits, world.stats.misses, world.stats.commands) == (0, 0, len(world.ran))
 
 
@@ -412,7 +412,7 @@ def test_a_misrouted_or_refused_write_leaves_the_batched_route(world: World) -> 
     world.runner.run_arrived()
     assert world.ran == [(clustered, [b"SET", b"a", b"v"])]
     assert world.shard(b"a").keys == [b"a"]
-    world.shard(b"a").refusal = SimpleNamespace(least=Growth.ADDS, error=errors.misconf("the disk is full"))
+    world.shard(b"a").restriction = SimpleNamespace(least=Growth.ADDS, error=errors.misconf("the disk is full"))
     standalone.reply_queue.clear()
     standalone.data_received(put(b"a"))
     world.runner.run_arrived()
@@ -422,7 +422,7 @@ def test_a_misrouted_or_refused_write_leaves_the_batched_route(world: World) -> 
 @pytest.mark.parametrize("pipeline", [[], [[b"DEL", b"a"]], [[b"GET", b"a"]]])
 def test_the_batched_route_takes_a_write_that_admission_control_allows(world: World, pipeline: list[Any]) -> None:
     client, shard = world.client(), world.shard(b"a")
-    shard.refusal = SimpleNamespace(least=Growth.ADDS, error=errors.misconf("the disk is full"))
+    shard.restriction = SimpleNamespace(least=Growth.ADDS, error=errors.misconf("the disk is full"))
     if pipeline:
         assert run(world, client, [b"DEL", b"a"], *pipeline) == []
     else:
@@ -479,7 +479,7 @@ def test_pipelined_reads_are_answered_immediately_unless_they_follow_a_write(wor
 
 
 def test_a_large_value_in_a_pipeline_is_submitted_as_a_plain_set(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batched_module, "LONG_BYTES", 5)
+    monkeypatch.setattr(batched_module, "LARGE_BYTES", 5)
     client = world.client()
     sets = [[b"SET", b"a", value] for value in (b"short", b"1", b"longer", b"2")]
     assert run(world, client, *sets, [b"INCR", b"a"]) == []
@@ -495,15 +495,15 @@ def test_a_pipeline_of_sets_is_submitted_as_columns(world: World) -> None:
     client = world.client()
     keys = [b"a", b"b", b"c", b"a"]
     run(world, client, *([b"SET", key, b"of " + key] for key in keys))
-    for shard in world.proposers:
+    for shard in world.handles:
         assert shard.keys == [key for key in keys if world.shard(key) is shard]
         assert shard.values == [b"of " + key for key in shard.keys]
         assert shard.command_counts == [len(shard.keys), 0]
-    batches = [shard.seal() for shard in world.proposers]
+    batches = [shard.seal() for shard in world.handles]
     batches[0].applied([])
     assert client.replies() == b""
     batches[1].fail(RespError("CLUSTERDOWN no"))
-    failed = world.proposers[1]
+    failed = world.handles[1]
     assert client.replies() == b"".join(
         b"-CLUSTERDOWN no\r\n" if world.shard(key) is failed else b"+OK\r\n" for key in keys
     )

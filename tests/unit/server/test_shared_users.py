@@ -19,7 +19,7 @@ from respkv.net.schema import BadMessage
 from respkv.reply import OK, Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.auth.users import USERS_ACK, USERS_RECORD, SharedUsers
-from respkv.shard.pipeline.admission import Refusal
+from respkv.shard.pipeline.admission import Restriction
 
 ALICE = b"user alice on nopass resetchannels -@all\n"
 BOB = b"user bob off resetchannels -@all\n"
@@ -30,7 +30,7 @@ class Shard:
 
     def __init__(self) -> None:
         self.record = SystemRecord(0, b"")
-        self.refusal: Refusal | None = None
+        self.restriction: Restriction | None = None
         self.timeout_s = 5.0
         self.competing: list[bytes] = []
         """The records that other nodes write just before each of the next proposals."""
@@ -137,7 +137,7 @@ def test_a_change_that_loses_a_race_is_retried_on_the_newer_record(tmp_path: Pat
 def test_users_can_be_changed_as_long_as_keys_can_be_deleted(tmp_path: Path, least: Growth) -> None:
     async def scenario() -> None:
         shard, error = Shard(), RespError("MISCONF no room")
-        shard.refusal = Refusal(error, least)
+        shard.restriction = Restriction(error, least)
         node = Node(tmp_path, shard)
         answers = node.add(b"bob")
         await run_loop()

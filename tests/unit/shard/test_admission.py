@@ -10,7 +10,7 @@ import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.reply import RespError
-from respkv.shard.pipeline.admission import Refusal, growth_of_runs, reduce, strictest
+from respkv.shard.pipeline.admission import Restriction, growth_of_runs, reduce, strictest
 from respkv.shard.pipeline.batcher import Caller, ClientBatch
 from respkv.shard.protocol.operations import EVICT_OP, EXPIRE_OP, SYSTEM_OP, growth_of
 from respkv.shard.protocol.runs import BY_OP, LargePut, Ops, Puts
@@ -52,10 +52,10 @@ def test_plain_sets_add_data() -> None:
 
 
 def test_the_strictest_refusal_applies() -> None:
-    disk, memory = Refusal(ERROR, Growth.ADDS), Refusal(errors.oom(), Growth.ADDS)
+    disk, memory = Restriction(ERROR, Growth.ADDS), Restriction(errors.oom(), Growth.ADDS)
     assert strictest([disk, memory]) is disk
     assert strictest([None, memory]) is memory
-    assert strictest([memory, full := Refusal(ERROR, Growth.FEW_BYTES)]) is full
+    assert strictest([memory, full := Restriction(ERROR, Growth.FEW_BYTES)]) is full
     assert strictest([None, None]) is None
 
 

@@ -190,7 +190,7 @@ def test_a_shard_that_is_ahead_converges_on_the_time_of_day(replicas: list[Repli
     clocks.passes(1)
     assert leader.machine.time.ahead_ms() == 3000
     clocks.passes(310)
-    assert leader.machine.stamp_ms() == int(clocks.wall_s() * 1000)
+    assert leader.machine.next_timestamp_ms() == int(clocks.wall_s() * 1000)
 
 
 def test_time_jumps_forward_after_a_day_of_downtime(replicas: list[Replica], clocks: Clocks) -> None:

@@ -13,11 +13,11 @@ from respkv.commands.core.table import Growth
 from respkv.keyspace.events import Observer
 from respkv.raft.messages import ACK, APPEND, TIMEOUT_NOW
 from respkv.shard.handle import EXPIRED_MAX
-from respkv.shard.pipeline.admission import Refusal
+from respkv.shard.pipeline.admission import Restriction
 from respkv.shard.pipeline.forward_server import Forwarded
 from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX
-from respkv.shard.protocol.large_values import LONG_BYTES
-from respkv.shard.protocol.messages import FORWARD, FORWARD_LONG, FORWARDED, READ, ForwardResponse
+from respkv.shard.protocol.large_values import LARGE_BYTES
+from respkv.shard.protocol.messages import FORWARD, FORWARD_LARGE, FORWARDED, READ, ForwardResponse
 from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.executor import CommandHitCorruption
 from respkv.storage.errors import Damaged
@@ -27,7 +27,7 @@ from tests.support.worlds import idle, outcome, watch, worlds
 
 @pytest.fixture
 def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., World]]:
-    yield from worlds(tmp_path, monkeypatch, proposers=True)
+    yield from worlds(tmp_path, monkeypatch, handles=True)
 
 
 # --- writes ---
@@ -47,11 +47,11 @@ def test_writes_of_one_loop_iteration_form_one_entry(make: Callable[..., World])
     world = make()
     leader = world.leader()
     world.settle(0.3)
-    before = leader.proposer.leading.proposed
+    before = leader.handle.leader_role.proposed
     for n in range(50):
         writes(world, leader, [b"%d" % n], plain=n % 3 == 0)
     world.settle(0.3)
-    assert leader.proposer.leading.proposed == before + 1
+    assert leader.handle.leader_role.proposed == before + 1
     assert leader.machine.ops == [b"%d" % n for n in range(50)]
 
 
@@ -89,7 +89,7 @@ def test_plain_sets_are_acknowledged_before_they_are_applied_if_nothing_depends_
         world.run(0.0001)
         writes(world, leader, [b"y"])
     elif does_lookups == "a subscriber":
-        leader.proposer.observe(Observer())
+        leader.handle.observe(Observer())
     world.settle(0.3)
     assert ((1, []) in seen) is (does_lookups == "nobody")
     assert ([] in told) is (does_lookups == "nobody")
@@ -106,7 +106,7 @@ def test_at_most_three_entries_of_plain_sets_are_in_flight_and_the_rest_is_batch
     for n in range(10):
         writes(world, leader, [b"%d" % n], plain=True)
         world.run(0.002)
-    assert len(leader.proposer.outcomes.proposals) == 3
+    assert len(leader.handle.inflight.proposals) == 3
     world.intercept = lambda source, target, message: True
     world.settle(0.5)
     assert leader.machine.ops == [b"%d" % n for n in range(10)]
@@ -127,12 +127,12 @@ def test_the_active_expiry_limit_grows_while_a_backlog_remains(make: Callable[..
 
     leader.machine.due = due  # type: ignore[method-assign]
     while left:
-        leader.proposer.remove_expired()
+        leader.handle.remove_expired()
         world.settle(0.1)
-    leader.proposer.remove_expired()
+    leader.handle.remove_expired()
     assert taken[:6] == [256, 512, 1024, 2048, 4096, 4096]
     assert taken[-1] == 0
-    assert leader.proposer.expiry_limit_hits == len(taken) - 2
+    assert leader.handle.expiry_limit_hits == len(taken) - 2
 
 
 @pytest.mark.parametrize("plain", [True, False])
@@ -168,13 +168,13 @@ def test_a_slow_run_is_split_between_entries(make: Callable[..., World]) -> None
     leader, other = world.leader(), world.followers()[0]
     world.settle(0.3)
     leader.machine.is_slow = True
-    before = leader.proposer.leading.proposed
+    before = leader.handle.leader_role.proposed
     clients = [writes(world, leader, [b"%d %d" % (n, command) for command in range(3)]) for n in range(4)]
     world.settle(0.3)
-    assert leader.proposer.leading.proposed == before + 12
+    assert leader.handle.leader_role.proposed == before + 12
     clients.append(writes(world, other, [b"4 %d" % command for command in range(3)]))
     world.settle(0.3)
-    assert leader.proposer.leading.proposed == before + 13
+    assert leader.handle.leader_role.proposed == before + 13
     assert leader.machine.ops == [b"%d %d" % (n, command) for n in range(5) for command in range(3)]
     assert [client.answers for client in clients] == [{m: 3 * n + m + 1 for m in range(3)} for n in range(5)]
     idle(world)
@@ -198,7 +198,7 @@ def test_a_forwarding_node_waits_while_the_leader_reports_a_delay(
     world.intercept = keep
     client = send(world, other)
     world.run_until(lambda: asked)
-    busy = Forwarded(leader.proposer.requests._responder, other.name, ForwardResponse, asked[0][2], 1)
+    busy = Forwarded(leader.handle.requests._responder, other.name, ForwardResponse, asked[0][2], 1)
     for _ in range(20):
         world.run(1.3)  # a busy node reports late
         busy.postpone()
@@ -217,7 +217,7 @@ def test_a_new_leader_executes_nothing_before_an_entry_of_its_term_is_applied(ma
     world.run_until(lambda: new.group.leader)
     client = writes(world, new, [b"x"])
     world.run(0.05)
-    assert not new.proposer.outcomes.proposals
+    assert not new.handle.inflight.proposals
     world.intercept = lambda source, target, message: True
     world.settle(0.3)
     assert client.answers == {0: 1}
@@ -296,7 +296,7 @@ def test_versions_of_watched_keys_end_with_the_leadership(make: Callable[..., Wo
     leader.group.transfer(world.followers()[0].name)
     world.run_until(lambda: not leader.group.leader)
     world.run(0.1)
-    assert leader.machine.watches.stamps == {}
+    assert leader.machine.watches.watch_versions == {}
 
 
 def test_writes_on_other_nodes_reach_the_leader_in_order_and_are_answered(make: Callable[..., World]) -> None:
@@ -330,7 +330,7 @@ def test_the_local_log_shows_that_a_forwarded_batch_was_applied_when_the_leader_
     assert client.answers == {0: 1}
     assert follower.machine.ops == [b"x"]
     idle_nodes = [node for node in world.nodes.values() if node.up]
-    assert all(node.proposer.pending_bytes == 0 for node in idle_nodes)
+    assert all(node.handle.pending_bytes == 0 for node in idle_nodes)
 
 
 @pytest.mark.parametrize("first", ["the log", "the link"])
@@ -385,7 +385,7 @@ def test_a_batch_forwarded_to_a_leader_that_steps_down_before_it_proposes_is_app
     old = world.leader()
     world.settle(0.3)
     other = world.followers()[0]
-    other.proposer.timeout_s = 10.0
+    other.handle.timeout_s = 10.0
 
     def deaf(source: str, target: str, message: Any) -> bool:
         return not (old.group.term == 1 and old.name in {source, target} and message[0] in {ACK, APPEND})
@@ -396,7 +396,7 @@ def test_a_batch_forwarded_to_a_leader_that_steps_down_before_it_proposes_is_app
         world.run(0.01)
     client = writes(world, other, [b"x"])
     world.run(0.05)
-    assert len(old.proposer.outcomes.queue) == 1
+    assert len(old.handle.inflight.queue) == 1
     world.settle(4)
     assert outcome(client) == "applied"
     assert all(node.machine.ops.count(b"x") == 1 for node in world.nodes.values())
@@ -408,7 +408,7 @@ def test_batches_keep_their_order_across_a_leader_change(make: Callable[..., Wor
         world = make(seed=seed)
         world.timeout_s = 5.0
         for node in world.nodes.values():
-            node.proposer.timeout_s = 5.0
+            node.handle.timeout_s = 5.0
         leader = world.leader()
         world.settle(0.3)
         origin = world.followers()[1]
@@ -490,8 +490,8 @@ def test_a_batch_lost_with_its_link_is_not_retried_after_a_large_one_found_in_th
     world.relink(leader.name, origin.name)
     world.intercept = lambda source, target, message: message[0] != FORWARDED
     second = Client(origin.name, [b"second"], first)
-    origin.proposer.batcher.join(second)
-    origin.proposer.batcher.put(0, b"second", b"v" * LONG_BYTES)
+    origin.handle.batcher.join(second)
+    origin.handle.batcher.put(0, b"second", b"v" * LARGE_BYTES)
     world.run_until(lambda: second.ended == 1)
     world.intercept = lambda source, target, message: True
     leader.group.transfer("c" if origin.name == "b" else "b")
@@ -508,10 +508,10 @@ def test_a_large_batch_lost_with_its_link_is_not_retried_after_one_that_timed_ou
     leader = world.leader()
     world.settle(0.3)
     origin = world.followers()[0]
-    world.intercept = lambda source, target, message: message[0] not in {FORWARD, FORWARD_LONG}
+    world.intercept = lambda source, target, message: message[0] not in {FORWARD, FORWARD_LARGE}
     first = Client(origin.name, [b"first"])
-    origin.proposer.batcher.join(first)
-    origin.proposer.batcher.put(0, b"first", b"v" * (30 << 20))  # a larger batch has a later deadline
+    origin.handle.batcher.join(first)
+    origin.handle.batcher.put(0, b"first", b"v" * (30 << 20))  # a larger batch has a later deadline
     world.run(0.02)
     world.relink(leader.name, origin.name)
     held = {FORWARDED, APPEND}  # so that it is not found in the log, either
@@ -537,7 +537,7 @@ def test_batches_lost_with_their_link_do_not_block_later_ones(make: Callable[...
     for number in range(IN_FLIGHT_MAX):
         writes(world, origin, [b"%d" % number] * 2**number)
         world.run(0.004)
-    assert len(origin.proposer.outcomes.forwards) == IN_FLIGHT_MAX
+    assert len(origin.handle.inflight.forwards) == IN_FLIGHT_MAX
     world.relink(leader.name, origin.name)
     world.intercept = lambda source, target, message: True
     behind = writes(world, origin, [b"behind"])
@@ -575,11 +575,11 @@ def test_scripts_are_retried_after_one_leader_crash_but_not_after_a_hang(make: C
     leader = world.leader()
     world.settle(0.3)
     origin = world.followers()[0]
-    origin.proposer.timeout_s = 5.0
+    origin.handle.timeout_s = 5.0
     world.intercept = lambda source, target, message: message[0] != FORWARD
     client = Client(origin.name, [b"before", b"script", b"behind"])
     for token, name in enumerate((b"ADD", b"EVAL", b"ADD")):
-        origin.proposer.write(client, token, [name, client.ids[token]])
+        origin.handle.write(client, token, [name, client.ids[token]])
     world.run(0.02)
     if fate == "hanging":
         leader.pause(10)
@@ -665,13 +665,13 @@ def test_a_leader_tracks_that_other_nodes_await_outcomes(make: Callable[..., Wor
     world.intercept = lambda source, target, message: message[0] != ACK
     writes(world, leader, [b"own"])
     world.run(0.02)
-    assert not leader.proposer.outcomes.owes
+    assert not leader.handle.inflight.has_pending_responses
     client = writes(world, world.followers()[0], [b"f"])
     world.run(0.02)
-    assert leader.proposer.outcomes.owes
+    assert leader.handle.inflight.has_pending_responses
     world.intercept = lambda source, target, message: True
     world.run_until(lambda: client.ended == 1)
-    assert not leader.proposer.outcomes.owes
+    assert not leader.handle.inflight.has_pending_responses
 
 
 @pytest.mark.parametrize("resource", ["disk", "files"])
@@ -679,7 +679,7 @@ def test_admission_control_on_the_leader_refuses_forwarded_writes(make: Callable
     world = make()
     leader = world.leader()
     world.settle(0.3)
-    leader.proposer.refuse(resource, Refusal(errors.misconf("no room"), Growth.FEW_BYTES))
+    leader.handle.refuse(resource, Restriction(errors.misconf("no room"), Growth.FEW_BYTES))
     origin = world.followers()[0]
     client = writes(world, origin, [b"x"])
     world.settle(0.3)
@@ -695,7 +695,7 @@ def test_a_nearly_full_leader_refuses_additions_and_admits_the_rest_of_the_batch
     world = make()
     leader = world.leader()
     world.settle(0.3)
-    leader.proposer.refuse("disk", Refusal(errors.misconf("no room"), Growth.ADDS))
+    leader.handle.refuse("disk", Restriction(errors.misconf("no room"), Growth.ADDS))
     origin = world.followers()[0]
     adds, removes = [], []
     for n in range(20):  # "ADD" is not a client command, so it has the small growth of internal removals
@@ -710,7 +710,7 @@ def test_a_nearly_full_leader_refuses_additions_and_admits_the_rest_of_the_batch
     assert {outcome(client) for client in removes} == {"applied"}
     assert origin.machine.ops == [b"%d" % n for n in range(20)]
     idle(world)
-    leader.proposer.refuse("disk", None)
+    leader.handle.refuse("disk", None)
     client = writes(world, origin, [b"after"], plain=True)
     world.settle(0.3)
     assert outcome(client) == "applied"
@@ -759,17 +759,17 @@ def test_a_snapshot_ends_local_proposals_while_forwarded_batches_await_the_leade
     follower = world.followers()[0]
     forwarded, proposed = writes(world, follower, [b"f"]), writes(world, leader, [b"p"])
     world.run(0.02)
-    follower.proposer.installed()
+    follower.handle.installed()
     assert forwarded.ended == 0
     world.intercept = lambda source, target, message: True
     world.run(0.02)
     for source, target, message in held:
-        world.nodes[target].proposer.receive(source, message)
+        world.nodes[target].handle.receive(source, message)
     world.settle(0.3)
     assert (outcome(forwarded), outcome(proposed)) == ("applied", "applied")
     own = writes(world, leader, [b"own"])
     world.run(0.0001)
-    leader.proposer.installed()
+    leader.handle.installed()
     assert outcome(own) == "TIMEOUT"
     world.settle(3)
     idle(world)
@@ -785,8 +785,8 @@ def test_a_leader_that_lost_its_state_does_not_respond_to_forwarding_replicas(
     world.intercept = lambda source, target, message: message[0] != ACK
     forwarded, own = writes(world, world.followers()[0], [b"f"]), writes(world, leader, [b"own"])
     world.run(0.02)
-    assert leader.proposer.outcomes.proposals
-    leader.proposer.installed()
+    assert leader.handle.inflight.proposals
+    leader.handle.installed()
     assert outcome(own) == "TIMEOUT"
     assert forwarded.ended == 0
     world.intercept = lambda source, target, message: True
@@ -806,7 +806,7 @@ def test_a_forwarded_batch_fails_immediately_when_no_node_can_know_its_outcome(
     follower = world.followers()[0]
     client = writes(world, follower, [b"f"])
     world.run(0.02)
-    steps = [follower.proposer.installed, lambda: follower.proposer.link_lost(leader.name)]
+    steps = [follower.handle.installed, lambda: follower.handle.link_lost(leader.name)]
     for step in steps if first == "the snapshot" else reversed(steps):
         assert client.ended == 0
         step()
@@ -825,11 +825,11 @@ def test_a_forwarded_batch_that_a_snapshot_may_contain_is_not_retried_in_a_later
     world.intercept = lambda source, target, message: message[0] != FORWARDED
     follower = world.followers()[0]
     client = writes(world, follower, [b"f"])
-    world.run_until(lambda: leader.machine.ops == [b"f"] and follower.proposer.outcomes.forwards)
-    follower.proposer.installed()
-    follower.proposer.outcomes.resolve_older(leader.group.term + 1)
+    world.run_until(lambda: leader.machine.ops == [b"f"] and follower.handle.inflight.forwards)
+    follower.handle.installed()
+    follower.handle.inflight.resolve_older(leader.group.term + 1)
     assert outcome(client) == "TIMEOUT"
-    assert not follower.proposer.outcomes.queue
+    assert not follower.handle.inflight.queue
     world.intercept = lambda source, target, message: True
     world.settle(3)
     assert leader.machine.ops == [b"f"]
@@ -850,12 +850,12 @@ def test_a_second_batch_is_in_flight_only_if_it_is_as_large_as_the_first(
     leader = world.leader()
     world.settle(0.3)
     node = leader if leads else next(node for node in world.nodes.values() if node is not leader)
-    proposer = node.proposer
-    assert proposer is not None
+    handle = node.handle
+    assert handle is not None
 
     def under_way() -> int:
-        proposer.pump()
-        return len(proposer.outcomes.proposals if leads else proposer.outcomes.forwards)
+        handle.pump()
+        return len(handle.inflight.proposals if leads else handle.inflight.forwards)
 
     clients = [writes(world, node, [b"%d" % n for n in range(8)], plain=leads)]
     assert under_way() == 1

@@ -16,7 +16,7 @@ from respkv.raft.messages import ACK
 from respkv.reply import LargeBulk, RespError
 from respkv.shard.pipeline.forward_server import Forwarded, Responder
 from respkv.shard.pipeline.hooks import ServerHooks
-from respkv.shard.protocol.large_values import LONG_BYTES
+from respkv.shard.protocol.large_values import LARGE_BYTES
 from respkv.shard.protocol.messages import (
     FAILED,
     FORWARDED,
@@ -32,7 +32,7 @@ from tests.support.worlds import idle, outcome, worlds
 
 @pytest.fixture
 def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., World]]:
-    yield from worlds(tmp_path, monkeypatch, proposers=True)
+    yield from worlds(tmp_path, monkeypatch, handles=True)
 
 
 @pytest.mark.parametrize("lease", [True, False])
@@ -89,7 +89,7 @@ def test_a_deposed_leader_that_does_not_know_it_yet_serves_no_read(make: Callabl
     world = make(lease=lease)
     old = world.leader()
     world.settle(0.3)
-    old.proposer.timeout_s = 10.0
+    old.handle.timeout_s = 10.0
     old.pause(3)
     world.run_until(lambda: any(node.group.readable for node in world.nodes.values() if node is not old), 2.5)
     new = next(node for node in world.leaders_now() if node is not old)
@@ -109,7 +109,7 @@ def test_a_waiting_read_joins_the_next_batch_ahead_of_its_writes(make: Callable[
     read = reads(leader)
     write = writes(world, leader, [b"x"])
     after = Client(leader.name, [b"read"])
-    leader.proposer.write(after, 0, [b"READ"])
+    leader.handle.write(after, 0, [b"READ"])
     world.settle(0.3)
     assert (read.answers, write.answers, after.answers) == ({0: 0}, {0: 1}, {0: 1})
 
@@ -191,11 +191,11 @@ def test_a_large_write_waits_for_earlier_reads(make: Callable[..., World]) -> No
     world = make(lease=False)
     leader = world.leader()
     world.settle(0.3)
-    assert leader.proposer is not None
+    assert leader.handle is not None
     read = reads(leader)
     write = Client(leader.name, [b"x"], read)
-    leader.proposer.batcher.join(write)
-    leader.proposer.batcher.put(0, b"long", b"v" * LONG_BYTES)
+    leader.handle.batcher.join(write)
+    leader.handle.batcher.put(0, b"long", b"v" * LARGE_BYTES)
     world.intercept = lambda source, target, message: message[0] != ACK
     world.run(0.1)
     world.intercept = lambda source, target, message: True
@@ -307,7 +307,7 @@ def test_a_read_that_joins_an_entry_counts_as_in_flight(make: Callable[..., Worl
     writes(world, leader, [b"1"])
     world.run(0.002)
     assert read.ended == 0
-    assert leader.proposer in read.proposers
+    assert leader.handle in read.handles
     world.intercept = lambda source, target, message: True
     world.settle(0.5)
     assert read.answers == {0: 0}
@@ -368,9 +368,9 @@ def test_reads_in_an_entry_with_an_unknown_outcome_are_retried(
     monkeypatch.setattr(Recorder, "read", in_doubt)
     world.intercept = lambda source, target, message: message[0] != ACK
     asked = reads(world.followers()[0], 2)
-    world.run_until(lambda: bool(leader.proposer and leader.proposer.outcomes.proposals), 1)
-    assert leader.proposer is not None
-    leader.proposer.installed()
+    world.run_until(lambda: bool(leader.handle and leader.handle.inflight.proposals), 1)
+    assert leader.handle is not None
+    leader.handle.installed()
     world.intercept = lambda source, target, message: True
     world.settle(0.5)
     assert asked.answers == {0: 0, 1: 0}
@@ -389,7 +389,7 @@ def test_a_missing_file_descriptor_fails_only_the_read_of_the_large_value(
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
     with monkeypatch.context() as patched:
-        patched.setattr(Recorder, "long_value", refused)
+        patched.setattr(Recorder, "large_value", refused)
         client = reads(leader)
         world.run_until(lambda: client.ended == 1)
     assert client.answers == {0: RespError("ERR the value cannot be read now: Too many open files")}

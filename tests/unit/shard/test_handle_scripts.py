@@ -14,18 +14,18 @@ from tests.support.worlds import worlds
 
 @pytest.fixture
 def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., World]]:
-    yield from worlds(tmp_path, monkeypatch, proposers=True)
+    yield from worlds(tmp_path, monkeypatch, handles=True)
 
 
 def forward_unanswered_script(world: World, origin_name: str) -> Client:
     """Forwards a script that the current leader neither executes nor refuses in time."""
     leader, origin = world.leader(), world.nodes[origin_name]
-    origin.proposer.timeout_s = 5.0
+    origin.handle.timeout_s = 5.0
     world.intercept = lambda source, target, message: (
         message[0] not in (FORWARD, FORWARDED) or leader.name not in (source, target)
     )
     client = Client(origin.name, [b"script"])
-    origin.proposer.write(client, 0, [b"EVAL", b"script"])
+    origin.handle.write(client, 0, [b"EVAL", b"script"])
     world.run(0.02)
     return client
 

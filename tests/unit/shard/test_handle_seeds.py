@@ -21,7 +21,7 @@ class Trial:
 
     def __init__(self, seed: int, root: Path) -> None:
         self.rng = random.Random(seed)
-        world = World(root, self.rng.choice((2, 3, 3, 5)), seed=seed, proposers=True, lease=self.rng.random() < 0.7)
+        world = World(root, self.rng.choice((2, 3, 3, 5)), seed=seed, handles=True, lease=self.rng.random() < 0.7)
         self.world = world
         self.writers: list[tuple[Client, WorldNode, int]] = []
         self.readers: list[tuple[Client, WorldNode, int, int]] = []

@@ -25,7 +25,7 @@ class NonReplica:
         self.sent: list[tuple[str, Any]] = []
         self.links = {"a", "b", "c"}
         self.woken = 0
-        self.proposer = ShardHandle(
+        self.handle = ShardHandle(
             Shard(0, (), ("a", "b", "c")), "x", None, None, send=self._send, wake=self._wake, now=lambda: self.now
         )
 
@@ -40,14 +40,14 @@ class NonReplica:
 
     def write(self, name: bytes) -> Client:
         client = Client("x", [name])
-        self.proposer.write(client, 0, [b"ADD", name])
-        self.proposer.pump()
+        self.handle.write(client, 0, [b"ADD", name])
+        self.handle.pump()
         return client
 
     def turn(self, seconds: float = 0.1) -> None:
         self.now += seconds
-        self.proposer.tick()
-        self.proposer.pump()
+        self.handle.tick()
+        self.handle.pump()
 
 
 def test_one_batch_at_a_time_goes_to_the_presumed_leader(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -55,15 +55,15 @@ def test_one_batch_at_a_time_goes_to_the_presumed_leader(monkeypatch: pytest.Mon
     first, second = outside.write(b"1"), outside.write(b"2")
     assert [(peer, message[:2], message[3]) for peer, message in outside.sent] == [("a", (FORWARD, 0), -1)]
     request = outside.sent[0][1][2]
-    outside.proposer.receive("a", [FORWARDED, 0, request, REFUSED, ["c", 9]])
-    outside.proposer.pump()
+    outside.handle.receive("a", [FORWARDED, 0, request, REFUSED, ["c", 9]])
+    outside.handle.pump()
     assert [peer for peer, _ in outside.sent] == ["a", "c"]
     assert outside.sent[1][1][4] == encode_runs([Ops([[b"ADD", b"1"]])]), "in their old order"
-    outside.proposer.receive("c", [FORWARDED, 0, outside.sent[1][1][2], APPLIED, [1]])
-    outside.proposer.pump()
-    outside.proposer.receive("c", [FORWARDED, 0, outside.sent[2][1][2], APPLIED, [2]])
+    outside.handle.receive("c", [FORWARDED, 0, outside.sent[1][1][2], APPLIED, [1]])
+    outside.handle.pump()
+    outside.handle.receive("c", [FORWARDED, 0, outside.sent[2][1][2], APPLIED, [2]])
     assert (first.answers, second.answers) == ({0: 1}, {0: 2})
-    assert outside.proposer.pending_bytes == 0
+    assert outside.handle.pending_bytes == 0
 
 
 def test_a_response_to_a_finished_request_is_ignored() -> None:
@@ -73,33 +73,33 @@ def test_a_response_to_a_finished_request_is_ignored() -> None:
     outside.turn(6)
     assert outcome(client) == "TIMEOUT"
     for status, content in ((APPLIED, [1]), (REFUSED, None), (FAILED, RespError("ERR no"))):
-        outside.proposer.receive("a", [FORWARDED, 0, request, status, content])
+        outside.handle.receive("a", [FORWARDED, 0, request, status, content])
     assert client.ended == 1
-    assert outside.proposer.pending_bytes == 0
+    assert outside.handle.pending_bytes == 0
 
 
 def test_a_lost_link_times_out_the_batch_and_redirects_reads() -> None:
     outside = NonReplica()
     client = outside.write(b"1")
     read = Client("x", [b"r"])
-    outside.proposer.read(read, 0, [b"READ"])
-    outside.proposer.pump()
+    outside.handle.read(read, 0, [b"READ"])
+    outside.handle.pump()
     outside.links.discard("a")
-    outside.proposer.link_lost("a")
+    outside.handle.link_lost("a")
     assert outcome(client) == "TIMEOUT"
     outside.turn()
     assert [(peer, message[0]) for peer, message in outside.sent] == [("a", FORWARD), ("a", READ), ("b", READ)]
-    outside.proposer.receive("b", [READ_DONE, 0, outside.sent[-1][1][2], APPLIED, [7]])
+    outside.handle.receive("b", [READ_DONE, 0, outside.sent[-1][1][2], APPLIED, [7]])
     assert read.answers == {0: 7}
 
 
 def test_a_write_and_a_read_refused_together_skip_no_replica() -> None:
     outside = NonReplica()
-    outside.proposer.read(Client("x", [b"r"]), 0, [b"READ"])
+    outside.handle.read(Client("x", [b"r"]), 0, [b"READ"])
     outside.write(b"1")
     for kind, (_, message) in zip((FORWARDED, READ_DONE), outside.sent.copy(), strict=True):
-        outside.proposer.receive("a", [kind, 0, message[2], REFUSED, None])
-    outside.proposer.pump()
+        outside.handle.receive("a", [kind, 0, message[2], REFUSED, None])
+    outside.handle.pump()
     assert [peer for peer, _ in outside.sent] == ["a", "a", "b", "b"]
 
 
@@ -107,47 +107,47 @@ def moved_on() -> tuple[NonReplica, Client]:
     """Sets up a batch in flight to `a`, which has just named `c` as the leader."""
     outside = NonReplica()
     client = outside.write(b"1")
-    outside.proposer.read(Client("x", [b"r"]), 0, [b"READ"])
-    outside.proposer.pump()
-    outside.proposer.receive("a", [READ_DONE, 0, outside.sent[-1][1][2], REFUSED, ["c", 9]])
-    outside.proposer.pump()
+    outside.handle.read(Client("x", [b"r"]), 0, [b"READ"])
+    outside.handle.pump()
+    outside.handle.receive("a", [READ_DONE, 0, outside.sent[-1][1][2], REFUSED, ["c", 9]])
+    outside.handle.pump()
     return outside, client
 
 
 def test_a_batch_fails_with_the_link_to_its_target_and_blocks_nothing() -> None:
     outside, first = moved_on()
     outside.links.discard("a")
-    outside.proposer.link_lost("a")
+    outside.handle.link_lost("a")
     assert outcome(first) == "TIMEOUT"
     second = outside.write(b"2")
     assert (outside.sent[-1][0], outside.sent[-1][1][0]) == ("c", FORWARD)
-    outside.proposer.receive("c", [FORWARDED, 0, outside.sent[-1][1][2], APPLIED, [1]])
+    outside.handle.receive("c", [FORWARDED, 0, outside.sent[-1][1][2], APPLIED, [1]])
     assert outcome(second) == "applied"
-    assert outside.proposer.pending_bytes == 0
+    assert outside.handle.pending_bytes == 0
 
 
 def test_a_batch_survives_a_lost_link_to_another_presumed_leader() -> None:
     outside, client = moved_on()
     outside.links.discard("c")
-    outside.proposer.link_lost("c")
+    outside.handle.link_lost("c")
     assert client.ended == 0
-    outside.proposer.receive("a", [FORWARDED, 0, outside.sent[0][1][2], APPLIED, [1]])
+    outside.handle.receive("a", [FORWARDED, 0, outside.sent[0][1][2], APPLIED, [1]])
     assert outcome(client) == "applied"
 
 
 def test_a_read_does_not_time_out_with_an_older_one_in_the_same_request() -> None:
     outside = NonReplica()
     old, new = Client("x", [b"1"]), Client("x", [b"2"])
-    outside.proposer.read(old, 0, [b"READ", b"1"])
-    outside.turn(outside.proposer.timeout_s - 0.2)
+    outside.handle.read(old, 0, [b"READ", b"1"])
+    outside.turn(outside.handle.timeout_s - 0.2)
     outside.links.discard("a")
-    outside.proposer.link_lost("a")
-    outside.proposer.read(new, 0, [b"READ", b"2"])
-    outside.proposer.pump()
+    outside.handle.link_lost("a")
+    outside.handle.read(new, 0, [b"READ", b"2"])
+    outside.handle.pump()
     outside.turn(0.3)
     assert outcome(old) == "CLUSTERDOWN"
     assert new.ended == 0
-    outside.proposer.receive("b", [READ_DONE, 0, outside.sent[-1][1][2], APPLIED, [8, 7]])
+    outside.handle.receive("b", [READ_DONE, 0, outside.sent[-1][1][2], APPLIED, [8, 7]])
     assert (old.ended, new.answers) == (1, {0: 7})
 
 
@@ -155,21 +155,21 @@ def test_a_read_is_not_answered_before_one_that_is_retried() -> None:
     outside = NonReplica()
     reads = [Client("x", [b"%d" % number]) for number in range(4)]
     for read in reads[:2]:
-        outside.proposer.read(read, 0, [b"READ", read.ids[0]])
-    outside.proposer.pump()
-    outside.proposer.read(reads[2], 0, [b"READ", b"2"])
-    outside.proposer.pump()
+        outside.handle.read(read, 0, [b"READ", read.ids[0]])
+    outside.handle.pump()
+    outside.handle.read(reads[2], 0, [b"READ", b"2"])
+    outside.handle.pump()
     assert [message[4] for _, message in outside.sent] == [[[b"READ", b"0"], [b"READ", b"1"]]]
-    outside.proposer.receive("a", [READ_DONE, 0, outside.sent[-1][1][2], APPLIED, [0]])  # the second reply did not fit
-    outside.proposer.pump()
-    outside.proposer.read(reads[3], 0, [b"READ", b"3"])
-    outside.proposer.pump()
+    outside.handle.receive("a", [READ_DONE, 0, outside.sent[-1][1][2], APPLIED, [0]])  # the second reply did not fit
+    outside.handle.pump()
+    outside.handle.read(reads[3], 0, [b"READ", b"3"])
+    outside.handle.pump()
     assert [message[4] for _, message in outside.sent[1:]] == [[[b"READ", b"1"], [b"READ", b"2"]]]
-    outside.proposer.receive("a", [READ_DONE, 0, outside.sent[-1][1][2], REFUSED, ["c", 9]])
-    outside.proposer.pump()
+    outside.handle.receive("a", [READ_DONE, 0, outside.sent[-1][1][2], REFUSED, ["c", 9]])
+    outside.handle.pump()
     assert (outside.sent[2][0], outside.sent[2][1][4]) == ("c", [[b"READ", b"1"], [b"READ", b"2"], [b"READ", b"3"]])
-    outside.proposer.receive("a", [READ_DONE, 0, outside.sent[1][1][2], APPLIED, [8, 8]])  # that request is over
-    outside.proposer.receive("c", [READ_DONE, 0, outside.sent[2][1][2], APPLIED, [1, 2, 3]])
+    outside.handle.receive("a", [READ_DONE, 0, outside.sent[1][1][2], APPLIED, [8, 8]])  # that request is over
+    outside.handle.receive("c", [READ_DONE, 0, outside.sent[2][1][2], APPLIED, [1, 2, 3]])
     assert [read.answers for read in reads] == [{0: 0}, {0: 1}, {0: 2}, {0: 3}]
 
 
@@ -177,29 +177,29 @@ def test_a_read_cut_from_a_response_does_not_see_the_following_write() -> None:
     outside = NonReplica()
     first, second = Client("x", [b"1"]), Client("x", [b"2"])
     for client in (first, second):
-        outside.proposer.read(client, 0, [b"READ"])
-    outside.proposer.pump()
-    outside.proposer.write(behind := Client("x", [b"3"], second), 0, [b"ADD", b"3"])
-    outside.proposer.pump()
+        outside.handle.read(client, 0, [b"READ"])
+    outside.handle.pump()
+    outside.handle.write(behind := Client("x", [b"3"], second), 0, [b"ADD", b"3"])
+    outside.handle.pump()
     (_, asked), (_, forwarded) = outside.sent
     assert forwarded[4] == encode_runs([Ops([[b"READ"]]), Ops([[b"ADD", b"3"]])])
-    outside.proposer.receive("a", [READ_DONE, 0, asked[2], APPLIED, [0]])
+    outside.handle.receive("a", [READ_DONE, 0, asked[2], APPLIED, [0]])
     assert (first.answers, second.ended) == ({0: 0}, 0)
-    outside.proposer.receive("a", [FORWARDED, 0, forwarded[2], APPLIED, [0, 1]])
+    outside.handle.receive("a", [FORWARDED, 0, forwarded[2], APPLIED, [0, 1]])
     assert (second.answers, behind.answers) == ({0: 0}, {0: 1})
 
 
 def test_unanswered_reads_are_sent_to_the_next_leader() -> None:
     outside = NonReplica()
     first, second = Client("x", [b"1"]), Client("x", [b"2"])
-    outside.proposer.read(first, 0, [b"READ", b"1"])
-    outside.proposer.pump()
-    outside.proposer.leadership.refused("a", ["b", 7])
-    outside.proposer.read(second, 0, [b"READ", b"2"])
-    outside.proposer.pump()
+    outside.handle.read(first, 0, [b"READ", b"1"])
+    outside.handle.pump()
+    outside.handle.leadership.refused("a", ["b", 7])
+    outside.handle.read(second, 0, [b"READ", b"2"])
+    outside.handle.pump()
     assert (outside.sent[1][0], outside.sent[1][1][4]) == ("b", [[b"READ", b"1"], [b"READ", b"2"]])
-    outside.proposer.receive("a", [READ_DONE, 0, outside.sent[0][1][2], APPLIED, [8]])
-    outside.proposer.receive("b", [READ_DONE, 0, outside.sent[1][1][2], APPLIED, [1, 2]])
+    outside.handle.receive("a", [READ_DONE, 0, outside.sent[0][1][2], APPLIED, [8]])
+    outside.handle.receive("b", [READ_DONE, 0, outside.sent[1][1][2], APPLIED, [1, 2]])
     assert (first.answers, second.answers) == ({0: 1}, {0: 2})
 
 
@@ -211,12 +211,12 @@ def test_an_unreachable_node_is_skipped() -> None:
         outside.turn()
     assert [peer for peer, _ in outside.sent] == ["c"]
     # `c` still takes `a` for the leader.
-    outside.proposer.receive("c", [FORWARDED, 0, outside.sent[0][1][2], REFUSED, ["a", 3]])
+    outside.handle.receive("c", [FORWARDED, 0, outside.sent[0][1][2], REFUSED, ["a", 3]])
     outside.turn()
     for _ in range(6):
         outside.turn()
     assert [peer for peer, _ in outside.sent] == ["c", "c"]
-    outside.proposer.receive("c", [FORWARDED, 0, outside.sent[1][1][2], APPLIED, [1]])
+    outside.handle.receive("c", [FORWARDED, 0, outside.sent[1][1][2], APPLIED, [1]])
     assert outcome(client) == "applied"
 
 
@@ -227,4 +227,4 @@ def test_a_write_fails_as_not_applied_if_no_replica_is_reachable() -> None:
     for _ in range(60):
         outside.turn()
     assert outcome(client) == "CLUSTERDOWN"
-    assert outside.proposer.pending_bytes == 0
+    assert outside.handle.pending_bytes == 0

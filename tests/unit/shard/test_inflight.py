@@ -11,17 +11,17 @@ from respkv.shard.protocol.runs import Ops
 
 
 def test_a_batch_that_outlasts_several_leaders_eventually_fails() -> None:
-    outcomes = InFlightBatches(MagicMock(), MagicMock(), send=MagicMock(), wake=MagicMock())
+    inflight = InFlightBatches(MagicMock(), MagicMock(), send=MagicMock(), wake=MagicMock())
     caller = MagicMock(spec=Caller, pending=1)
     batch = ClientBatch([Ops([[b"COPY", b"a", b"b"]])], [(caller, 7)], [caller], b"", 1.0, 0)
-    outcomes.add(batch)
+    inflight.add(batch)
     for lost in range(1, LEADERS_MAX + 1):
-        outcomes.queue.clear()
-        outcomes.leader_lost([batch])
-        outcomes.fail_overdue(lost - 0.5)
-        assert outcomes.queue == [batch]
-        outcomes.postpone(lost + 1.0)
+        inflight.queue.clear()
+        inflight.leader_lost([batch])
+        inflight.fail_overdue(lost - 0.5)
+        assert inflight.queue == [batch]
+        inflight.postpone(lost + 1.0)
         caller.fail_command.assert_not_called()
-    outcomes.fail_overdue(LEADERS_MAX + 0.5)
-    assert not outcomes.queue
+    inflight.fail_overdue(LEADERS_MAX + 0.5)
+    assert not inflight.queue
     caller.fail_command.assert_called_once_with(7, errors.cluster_down())

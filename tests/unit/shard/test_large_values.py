@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from respkv.raft import chunking as raft_long
+from respkv.raft import chunking
 from respkv.raft.messages import APPEND
 from respkv.shard.pipeline.reads import LargeReads
-from respkv.shard.protocol import large_values as shard_long
+from respkv.shard.protocol import large_values
 from respkv.storage import Bitcask
 from respkv.storage.errors import Damaged
 from respkv.system.threads import Worker
@@ -28,22 +28,22 @@ make = test_handle.make
 @pytest.fixture(autouse=True)
 def _small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     """Scales 1 MiB down to 100 bytes."""
-    monkeypatch.setattr(raft_long, "PIECE_BYTES", 100)
-    monkeypatch.setattr(raft_long, "APPEND_BYTES", 400)
-    monkeypatch.setattr(raft_long, "UNCOMMITTED_MAX", 1600)
-    monkeypatch.setattr(shard_long, "LONG_BYTES", 100)
-    monkeypatch.setattr("respkv.shard.pipeline.batcher.LONG_BYTES", 100)
-    monkeypatch.setattr("respkv.shard.pipeline.leader.LONG_BYTES", 100)
+    monkeypatch.setattr(chunking, "PIECE_BYTES", 100)
+    monkeypatch.setattr(chunking, "APPEND_BYTES", 400)
+    monkeypatch.setattr(chunking, "UNCOMMITTED_MAX", 1600)
+    monkeypatch.setattr(large_values, "LARGE_BYTES", 100)
+    monkeypatch.setattr("respkv.shard.pipeline.batcher.LARGE_BYTES", 100)
+    monkeypatch.setattr("respkv.shard.pipeline.leader.LARGE_BYTES", 100)
 
 
 def put(node: WorldNode, pairs: dict[bytes, int]) -> Client:
     """Sets each key to a value of the given size, from one client in one loop iteration."""
     client = Client(node.name, list(pairs))
-    proposer = node.proposer
-    assert proposer is not None
-    proposer.batcher.join(client)
+    handle = node.handle
+    assert handle is not None
+    handle.batcher.join(client)
     for key, size in pairs.items():
-        proposer.batcher.put(0, key, bytes(size))
+        handle.batcher.put(0, key, bytes(size))
     return client
 
 
@@ -72,7 +72,7 @@ def test_chunks_are_sent_only_as_fast_as_a_majority_stores_them(make: Callable[.
     client = put(leader, {b"k": 100_000})
     world.run(0.3)
     assert leader.group.appending
-    assert leader.group.log.bytes - before <= raft_long.UNCOMMITTED_MAX + 2 * raft_long.PIECE_BYTES
+    assert leader.group.log.bytes - before <= chunking.UNCOMMITTED_MAX + 2 * chunking.PIECE_BYTES
     world.intercept = lambda source, target, message: True
     world.run_until(lambda: client.ended == 1, 60.0)
     assert outcome(client) == "applied"
@@ -89,7 +89,7 @@ def test_a_value_that_its_leader_leaves_unfinished_is_proposed_again_in_full(mak
     leader.start()
     world.settle()
     assert all(node.machine.ops == [b"k"] for node in world.nodes.values())
-    assert any(command[0] == raft_long.PIECE for command, _, _ in world.leader().group.log)
+    assert any(command[0] == chunking.PIECE for command, _, _ in world.leader().group.log)
     idle(world)
 
 
@@ -149,9 +149,9 @@ def test_a_replica_is_idle_while_another_thread_writes_a_slice(
 ) -> None:
     world = make(3)
     leader = world.leader()
-    assert leader.proposer is not None
+    assert leader.handle is not None
     jobs: list[tuple[Callable[[], None], Callable[[BaseException | None], None]]] = []
-    leader.proposer.applying._long_apply._offload = lambda job, done: jobs.append((job, done))
+    leader.handle.applier._chunked_applier._offload = lambda job, done: jobs.append((job, done))
     client = put(leader, {b"k": 5_000})
     world.run_until(lambda: bool(jobs))
     turns, turn = [], leader._turn
@@ -180,15 +180,15 @@ def test_a_last_chunk_without_its_earlier_chunks_is_rejected(make: Callable[...,
     log.add(b"\x10piece", log.last_index + 1, leader.group.term)
     log.add(b"\x11\x02\0\0\0head", log.last_index + 1, leader.group.term)
     with pytest.raises(ValueError, match="2 chunks do not precede it"):
-        raft_long.collect(log, log.last_index)
+        chunking.collect(log, log.last_index)
 
 
 def test_values_that_do_not_match_their_body_are_rejected() -> None:
-    runs: list[Any] = [shard_long.LargePut(0, b"k", 5)]
+    runs: list[Any] = [large_values.LargePut(0, b"k", 5)]
     for body in ([b"1234"], [b"123456"], [b"12345", b"6"], []):
         with pytest.raises(ValueError, match=r"large value|belong to no value"):
-            list(shard_long.values_of(runs, [memoryview(part) for part in body]))
-    assert [b"".join(parts) for parts in shard_long.values_of(runs, [memoryview(b"12"), memoryview(b"345")])] == [
+            list(large_values.values_of(runs, [memoryview(part) for part in body]))
+    assert [b"".join(parts) for parts in large_values.values_of(runs, [memoryview(b"12"), memoryview(b"345")])] == [
         b"12345"
     ]
 
@@ -370,7 +370,7 @@ def test_a_running_write_finishes_before_its_file_is_closed() -> None:
     async def run() -> None:
         worker = Worker(asyncio.get_running_loop(), "test")
         resumed: list[None] = []
-        apply = shard_long.ChunkedApplier(worker.submit, lambda: resumed.append(None), lambda error: None)
+        apply = large_values.ChunkedApplier(worker.submit, lambda: resumed.append(None), lambda error: None)
         assert not apply.advance(slices)
         started.wait(10)
         threading.Timer(0.05, go_on.set).start()
@@ -389,7 +389,7 @@ def test_dropping_an_entry_between_two_slices_does_not_wait() -> None:
         yield lambda: order.append("written")
 
     order: list[str] = []
-    apply = shard_long.ChunkedApplier(shard_long.run_here, lambda: None, lambda error: None)
+    apply = large_values.ChunkedApplier(large_values.run_here, lambda: None, lambda error: None)
     apply.drop()
     assert apply.advance(slices)
     apply.drop()
@@ -400,18 +400,18 @@ def test_dropping_an_entry_between_two_slices_does_not_wait() -> None:
 def test_a_leader_counts_commands_by_the_node_that_they_came_through(make: Callable[..., World]) -> None:
     world = make(3)
     leader, (one, other) = world.leader(), world.followers()
-    assert leader.proposer is not None
-    leader.proposer.take_command_counts()
+    assert leader.handle is not None
+    leader.handle.take_command_counts()
     put(one, MIXED)
     writes(world, one, [b"f", b"g"])
     reads(other, 2)
     writes(world, leader, [b"h"])
     world.settle()
-    leader.proposer.command_counts = [20, 3]  # as its connections would count
+    leader.handle.command_counts = [20, 3]  # as its connections would count
     expected = Counter({one.name: len(MIXED) + 2, other.name: 2, leader.name: 20})
     expected["a"] += 3  # the preferred replica
-    assert leader.proposer.take_command_counts() == expected
-    assert leader.proposer.take_command_counts().total() == 0
+    assert leader.handle.take_command_counts() == expected
+    assert leader.handle.take_command_counts().total() == 0
 
 
 __all__ = ["make"]

@@ -55,7 +55,7 @@ def test_unrelated_keys_and_stale_reads_do_not_need_the_log(leader: Leader) -> N
 def test_an_expiring_string_is_readable_until_it_expires(leader: Leader) -> None:
     leader("SET k v PX 100")
     assert leader.read([b"GET", b"k"]) == b"v"
-    held = leader.engine.cache.at_hand(b"k")
+    held = leader.engine.cache.get_cached(b"k")
     assert held == (leader.now_ms + 100, b"v")
     assert leader.machine.live_value(held, 1.0) == b"v"
     leader.now_ms += 100

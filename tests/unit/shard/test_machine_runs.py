@@ -65,7 +65,7 @@ def seen(leader: Leader) -> dict[str, Any]:
         "long": db.string_part(b"long", 0, 9),
         "heard": (observer.heard.copy(), observer.written.copy()),
         "due": db.deadlines.due(db.now_ms + 10**6, 9),
-        "stamps": dict(machine.watches.stamps),
+        "stamps": dict(machine.watches.watch_versions),
     }
     assert (observer.events, observer.writers) == ([], {})
     return found

@@ -258,7 +258,7 @@ def test_a_verification_that_finds_damage_has_met_the_wish_but_verified_nothing(
 
     found: list[Damaged] = []
     monkeypatch.setattr(replica.engine, "verify", verify)
-    monkeypatch.setattr(replica.maintenance, "_damaged", found.append)
+    monkeypatch.setattr(replica.maintenance, "_on_corruption", found.append)
     replica.maintenance.verify_wanted = True
     keep_up(replica)
     assert found

@@ -130,12 +130,12 @@ def test_a_damaged_value_is_an_error_alone_and_waits_for_another_replica_among_o
         opened.write(b"wrong")
     replica.group.lease_until = float("inf")
     waiter = _Waiter()
-    replica.proposer.read(waiter, 0, [b"GET", b"key"])
+    replica.handle.read(waiter, 0, [b"GET", b"key"])
     if len(replicas) == 1:
         assert [str(file) in answer.text for answer in waiter.answers] == [True]
         assert replica.repairs == 0
     else:
         assert waiter.answers == []
         assert (replica.repairs, waiter.pending) == (1, 1)
-    assert replica.damage is not None
-    assert replica.proposer.get_plain(0, b"key") is False
+    assert replica.corruption is not None
+    assert replica.handle.get_plain(0, b"key") is False

@@ -184,7 +184,7 @@ def test_a_snapshot_that_comes_damaged_is_asked_for_again(
     replica.receive("n2", SnapshotChunk(SNAPSHOT_CHUNK, 0, 5, 0, 0, 0, data))
     replica.receive("n2", SnapshotEnd(SNAPSHOT_END, 0, 5, 1))
     assert replica.group.log.voter_status is VoterStatus.LEARNER
-    assert (replica.engine.applied, replica.repairs, replica.damage) == (0, 1, None)
+    assert (replica.engine.applied, replica.repairs, replica.corruption) == (0, 1, None)
 
 
 def test_the_upkeep_removes_a_snapshot_that_has_become_pointless(
@@ -228,10 +228,10 @@ class LeaderRole:
         (lambda replica, group: group.behind.update(n2=1000), []),
         (lambda replica, group: setattr(group, "transferring", "n3"), []),
         (lambda replica, group: setattr(group, "leader", False), []),
-        (lambda replica, group: setattr(replica, "damage", Damaged(Path(), 0, "bad")), []),
+        (lambda replica, group: setattr(replica, "corruption", Damaged(Path(), 0, "bad")), []),
         (lambda replica, group: setattr(replica, "_led_since", 98.0), []),
         (lambda replica, group: replica.placement.begin("n1", "n2", 95.0), []),
-        (lambda replica, group: setattr(replica, "leading", SimpleNamespace(is_suspended=True)), []),
+        (lambda replica, group: setattr(replica, "leader_role", SimpleNamespace(is_suspended=True)), []),
     ],
     ids=[
         "none",
@@ -240,7 +240,7 @@ class LeaderRole:
         "lag",
         "transfer",
         "no leader",
-        "damage",
+        "corruption",
         "led for long enough",
         "transferred_by",
         "run",
@@ -266,11 +266,11 @@ def test_leadership_goes_to_the_clients_but_a_node_that_refuses_writes_keeps_it_
 ) -> None:
     replica: Any = make_replica(Journal.open(config.dir / "journal", [0]), ("n2", "n1", "n3"))
     replica.group = group = LeaderRole()
-    replica.proposer.refusal = errors.misconf("no disk") if refuses else None
+    replica.handle.restriction = errors.misconf("no disk") if refuses else None
     replica.placement.begin("n1", None, 100.0)
     for second in range(101, 104):
         replica._now = lambda second=second: float(second)
-        replica.proposer.requests.counts[asked_at] += 10_000
+        replica.handle.requests.counts[asked_at] += 10_000
         replica.place_leader()
     assert group.handed_to == handed_to
 
@@ -299,8 +299,8 @@ def test_a_long_value_that_is_being_written_is_waited_for_before_its_file_is_clo
         thread.start()
         return thread.join
 
-    monkeypatch.setattr(replica.proposer.applying._long_apply, "_offload", offload)
-    assert not replica.proposer.applying._long_apply.advance(slices)
+    monkeypatch.setattr(replica.handle.applier._chunked_applier, "_offload", offload)
+    assert not replica.handle.applier._chunked_applier.advance(slices)
     started.wait(10)
     threading.Timer(0.05, go_on.set).start()
     getattr(replica, ends)()

@@ -194,14 +194,14 @@ def test_versions_from_another_leader_are_invalid(leader: Leader, tmp_path: Path
 
 
 def test_versions_are_limited_in_age_and_number(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watches, "STAMPS_MAX", 3)
+    monkeypatch.setattr(watches, "VERSIONS_MAX", 3)
     first, *others = [leader.watch(b"%d" % number) for number in range(4)]
     assert leader.exec(first) is NULL_ARRAY
     assert [leader.exec(other) for other in others] == [[], [], []]
     later = Clock.now() + watches.WATCH_S + 1
     monkeypatch.setattr(Clock, "now", lambda: later)
     leader("SET other 1")
-    assert leader.machine.watches.stamps == {}
+    assert leader.machine.watches.watch_versions == {}
 
 
 # --- validation of forwarded transactions ---

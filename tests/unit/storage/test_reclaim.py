@@ -164,7 +164,7 @@ def test_a_merge_that_reaches_the_reserve_is_undone_and_retried_later(tmp_path: 
         disk.others_bytes = 0
         reclaim(cask)
         assert cask.file_bytes == file_bytes
-        for _ in range(maintenance.NO_ROOM_RUNS):
+        for _ in range(maintenance.NO_SPACE_RUNS):
             keep_up(cask)
         reclaim(cask)
         assert cask.file_bytes < 0.9 * file_bytes
@@ -191,7 +191,7 @@ def test_a_hint_does_not_use_the_reserve(tmp_path: Path) -> None:
         keep_up(cask)
         assert [file.hinted for file in cask.files] == [False, False]
         cask.reserve_bytes = 1 << 20
-        for _ in range(maintenance.NO_ROOM_RUNS):
+        for _ in range(maintenance.NO_SPACE_RUNS):
             keep_up(cask)
         assert [file.hinted for file in cask.files] == [True, False]
 

@@ -91,7 +91,7 @@ def test_records_of_all_sizes_are_parsed_in_chunks_and_the_first_corrupt_one_is_
     found = list(columns.read_records(whole, 5, len(whole)))
     assert any(records.is_large for records in found)
     assert any(len(records.keys) > 1 for records in found)
-    assert [place for records in found for place in records.places()] == [
+    assert [place for records in found for place in records.extents()] == [
         offset << 12 | min(size, 4095) for _, _, _, offset, size in expected
     ]
     for _ in range(300):
@@ -193,7 +193,7 @@ def test_a_sealed_file_ends_with_its_seal_and_the_hint_lists_its_records(tmp_pat
     assert loaded is not None
     assert (loaded.data_bytes, loaded.index, loaded.tombstone_bytes) == (len(data), 4, 22)
     assert loaded.put_bytes == 23 + 5022 + 23
-    keys, places, _end = loaded.keys_and_places(0, 0, 10)
+    keys, places, _end = loaded.keys_and_extents(0, 0, 10)
     assert keys == [b"a", b"b", b"e", b"a"]
     assert places[0] == (FILE_HEAD_BYTES + FRAME_HEAD_BYTES) << 12 | 23
     assert places[1] & 4095 == 4095

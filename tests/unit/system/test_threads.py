@@ -17,7 +17,7 @@ from respkv.fileio.disk import Disk
 from respkv.system import threads
 from respkv.system.threads import BACKOFF_FACTOR, FAST_SYNC_S, SAMPLES, STALL_S, Syncer, Worker
 
-InFlightBatches = list[tuple[int, BaseException | None]]
+Outcomes = list[tuple[int, BaseException | None]]
 Body = Callable[[Syncer], object]
 
 
@@ -31,11 +31,11 @@ class RecordingDisk(Disk):
         self.synced.append(fd)
 
 
-def with_syncer(body: Body, wanted: Callable[[InFlightBatches], bool], disk: Disk | None = None) -> InFlightBatches:
+def with_syncer(body: Body, wanted: Callable[[Outcomes], bool], disk: Disk | None = None) -> Outcomes:
     """Runs `body(syncer)` on a loop until `wanted(outcomes)`."""
 
-    async def run() -> InFlightBatches:
-        outcomes: InFlightBatches = []
+    async def run() -> Outcomes:
+        outcomes: Outcomes = []
         sync = (disk or Disk()).sync
         syncer = Syncer(asyncio.get_running_loop(), lambda *outcome: outcomes.append(outcome), sync)
         body(syncer)
@@ -133,7 +133,7 @@ class SyncDriver:
     """Drives a syncer, ending a loop iteration after each request. It records outcomes and durations."""
 
     def __init__(self, disk: TimedDisk) -> None:
-        self.outcomes: InFlightBatches = []
+        self.outcomes: Outcomes = []
         self.durations_s: list[float] = []
         self.disk = disk
         self.loop = asyncio.new_event_loop()
@@ -147,7 +147,7 @@ class SyncDriver:
         self._sequence += 1
         self.syncer.request_at_once((7,), self._sequence)
         assert not self.outcomes or self.outcomes[-1][0] < self._sequence
-        self.syncer.end_turn()
+        self.syncer.end_iteration()
         on_loop = bool(self.outcomes) and self.outcomes[-1][0] == self._sequence
         self.wait()
         assert (self.disk.threads[-1] is threading.current_thread()) is on_loop
@@ -217,7 +217,7 @@ def test_a_sync_on_the_loop_never_overtakes_one_in_the_thread(driver: SyncDriver
     driver.syncer.request((7,), driver._sequence)
     driver._sequence += 1
     driver.syncer.request_at_once((7,), driver._sequence)
-    driver.syncer.end_turn()
+    driver.syncer.end_iteration()
     driver.disk.unblocked.set()
     driver.wait()
     sequences = [sequence for sequence, _ in driver.outcomes]

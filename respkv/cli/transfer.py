@@ -25,8 +25,8 @@ from respkv.admin.transfer.pipeline import ReadingPipeline
 from respkv.admin.transfer.replication import START_AGAIN, Replication
 from respkv.admin.transfer.source import RIGHTS, check_masters, cluster_masters, is_cluster, is_transient, slot_owners
 from respkv.admin.transfer.target import TargetError, nodes_of
+from respkv.cli.output import complain, counted, progress
 from respkv.cli.status import address_of, human_bytes
-from respkv.cli.words import complain, counted, progress
 from respkv.config import ConfigError
 from respkv.fileio.disk import naming
 from respkv.printable import printable

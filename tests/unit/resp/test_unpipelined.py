@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from respkv.resp.lone import single_command
+from respkv.resp.unpipelined import single_command
 
 GET = b"*2\r\n$3\r\nGET\r\n$3\r\nkey\r\n"
 SET = b"*3\r\n$3\r\nSET\r\n$3\r\nkey\r\n$5\r\nvalue\r\n"

@@ -20,7 +20,7 @@ def test_a_leader_serves_no_stale_read_after_its_vm_was_paused(tmp_path: Path, r
         injectors = {node.name: Injector(node) for node in cluster.nodes}
         cluster.start()
         for value in (b"1", b"2"):
-            cluster.wait_home()
+            cluster.wait_preferred_leaders()
             leader = cluster.leader(0)
             other = next(node for node in cluster.nodes if node is not leader)
             with leader.connect() as client:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-ASKED: Final = r"""
+SCRIPT_CASES: Final = r"""
 # types of a reply
 return 1
 return 3.99

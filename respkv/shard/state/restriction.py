@@ -8,7 +8,7 @@ from respkv.commands.core.table import Growth
 from respkv.reply import RespError
 
 
-class Refusal(NamedTuple):
+class Restriction(NamedTuple):
     """Rejects with `error` every command whose growth is `least` or more."""
 
     error: RespError

@@ -293,7 +293,7 @@ def is_atomic_over_shards(args: Command) -> bool:
         spec = resolve(args)
     except RespError:
         return False
-    return spec.spread is None and len(set(map(slot_of, spec_keys(spec, args)))) > 1
+    return spec.fan_out is None and len(set(map(slot_of, spec_keys(spec, args)))) > 1
 
 
 def in_one_slot(args: Command) -> Command:
