@@ -124,7 +124,7 @@ def receive(link: Link, wire: Wire, chunks: list[bytes]) -> None:
         if wire.closed:
             break
         link.data_received(chunk)
-        while soon := link._peers.loop.soon:  # type: ignore[attr-defined]
+        while soon := link._owner.loop.soon:  # type: ignore[attr-defined]
             soon.pop(0)()
     if wire.closed:
         link.connection_lost(None)
