@@ -162,7 +162,10 @@ class Node:
         )
 
     async def _join_or_refuse(self) -> None:
-        """Gives an empty node that must not found a cluster time to reach an existing one. Raises StartError."""
+        """Waits for an empty node to join an existing cluster when the example secret forbids creating one.
+
+        Raises StartError on timeout.
+        """
         deadline = self._loop.time() + JOIN_S
         while self.core.vetting.state is State.JOINING:
             if self._loop.time() > deadline:

@@ -80,11 +80,11 @@ class _Peer:
 class Vetting:
     """Keeps the manifest of one node up to date and decides which peers it works with.
 
-    Creating it records a new run; the journal must be open, which locks the directory. Every method may raise OSError,
-    and WrongDirectory, after which the node must stop.
+    Creating it records this start of the node in the manifest; the journal must be open, which locks the directory.
+    Every method may raise OSError, and WrongDirectory, after which the node must stop.
 
     Attributes:
-        is_suspended: the directory is empty and may be standing in for one with data. The node's replicas must not be
+        is_suspended: the directory is empty, but the node may have held data before. The node's replicas must not be
             ticked or given messages.
 
     Args:

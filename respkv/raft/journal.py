@@ -147,7 +147,7 @@ class Journal:
         directory is locked, before anything is allocated.
 
         Raises:
-            JournalDamaged: synced data is corrupt.
+            JournalCorrupt: synced data is corrupt.
             JournalInUse: another process has it open.
             OSError: a disk error.
         """
@@ -471,7 +471,7 @@ def _raise(error: BaseException) -> None:
 
 
 def read_logs(directory: Path) -> tuple[dict[int, ShardLog], tuple[Path, int] | None]:
-    """Returns a journal's logs by shard, and the file and offset of a torn tail. Read-only. Raises JournalDamaged."""
+    """Returns a journal's logs by shard, and the file and offset of a torn tail. Read-only. Raises JournalCorrupt."""
     logs: dict[int, ShardLog] = {}
     frames, torn = scan(directory)
     for frame in frames:

@@ -94,7 +94,7 @@ class Frame:
     body: bytes
 
     def records(self) -> Iterator[tuple[int, int, int, int, bytes]]:
-        """Yields (kind, shard, index, term, payload) in order. Raises JournalDamaged if the records do not fill the
+        """Yields (kind, shard, index, term, payload) in order. Raises JournalCorrupt if the records do not fill the
         body."""
         body, at = self.body, 0
         while at < len(body):
@@ -159,7 +159,7 @@ def scan(directory: Path) -> tuple[list[Frame], tuple[Path, int] | None]:
     """Returns all frames since the newest fresh segment, and the file and offset of a torn tail if there is one.
 
     Raises:
-        JournalDamaged: a synced frame is corrupt, or frames are missing.
+        JournalCorrupt: a synced frame is corrupt, or frames are missing.
     """
     segments, salt = _current(list_segments(directory))
     frames: list[Frame] = []
@@ -219,7 +219,7 @@ def _frames_of(path: Path, frame_key: FrameKey, expected: int | None) -> tuple[l
 def _classify_tail(segments: list[tuple[int, Path]], salt: bytes, end: int, missing: int) -> tuple[Path, int] | None:
     """Classifies the invalid frame `missing` at offset `end` of the first of `segments`.
 
-    Raises JournalDamaged if a later frame proves that it was synced. Otherwise returns the location of the torn tail,
+    Raises JournalCorrupt if a later frame proves that it was synced. Otherwise returns the location of the torn tail,
     or None if the journal ends cleanly.
     """
     path, at, remnant = segments[0][1], end, False

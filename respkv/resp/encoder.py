@@ -3,7 +3,7 @@
 | reply | RESP2 | RESP3 |
 | --- | --- | --- |
 | Simple, RespError | `+text`, `-text` | the same |
-| bytes, LongBulk | `$length`, bytes | the same |
+| bytes, LargeBulk | `$length`, bytes | the same |
 | int | `:value` | the same |
 | None | `$-1` | `_` |
 | NullArray | `*-1` | `_` |

@@ -45,7 +45,7 @@ def open_journal(config: Config, shards: Sequence[Shard], disk: Disk) -> Journal
     """Opens the node's journal. If it is corrupt or missing, returns an empty one whose replicas are strangers.
 
     Raises:
-        StartError, JournalDamaged: the journal is lost, and a shard has no other replica.
+        StartError, JournalCorrupt: the journal is lost, and a shard has no other replica.
         JournalInUse, OSError: see `Journal.open`.
     """
     directory = config.dir / "journal"

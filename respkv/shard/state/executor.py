@@ -147,7 +147,7 @@ class Executor:
 
         Raises:
             CommandHitCorruption: a command needs a corrupt record.
-            EndedCommand: a command was aborted. The others can be executed again without it.
+            CommandAborted: a command was aborted. The others can be executed again without it.
         """
         db, observer, result = self._db, self._db.observer, Result()
         db.now_ms = now_ms
