@@ -32,7 +32,7 @@ def refusal(flags: dict[str, str]) -> str:
         ({"user": "foo bar"}, "user: line:1: Syntax error."),
         ({"user": "a on\nfoo +nosuch"}, "user: line:2: Error in applying operation '+nosuch': Unknown command or"),
         ({"aclfile": "none"}, "aclfile: Error loading ACLs, opening file 'none': No such file or directory"),
-        ({"user": "foo on", "aclfile": "none"}, "aclfile: there may be users in the configuration or an ACL file"),
+        ({"user": "foo on", "aclfile": "none"}, "aclfile: users may be defined in the configuration or in an ACL file"),
         ({"tls-port": "7000"}, "tls-cert-file: is required for TLS"),
         ({"tls-port": "7000", "tls-cert-file": "none"}, "tls-cert-file: none: No such file or directory"),
         (
