@@ -39,48 +39,43 @@ def respkv_server(respkv_options: dict[str, Any]) -> Iterator[Server]:
 
 
 @pytest.fixture
-def respkv_client(respkv_server: Server, _respkv_restored: None) -> Iterator[redis.Redis]:
-    """A client of the server. Before each test all databases are empty, and no earlier command runs or blocks."""
+def respkv_client(respkv_server: Server) -> Iterator[redis.Redis]:
+    """A client of the server. Before each test all databases are empty, and no earlier command runs or blocks.
+
+    Settings and users stay as they are, unless they prevent the cleanup. In that case the server is restarted.
+    """
     from redis import RedisError
 
     try:
         with respkv_server.client(socket_timeout=CLEANUP_TIMEOUT_S) as client:
-            _reset(client)
+            _tidy_up(client)
     except RedisError:
         respkv_server.stop()
         respkv_server.start()
         with respkv_server.client(socket_timeout=CLEANUP_TIMEOUT_S) as client:
-            _reset(client)
+            _tidy_up(client)
     with respkv_server.client() as client:
         yield client
 
 
-@pytest.fixture
-def _respkv_restored(respkv_server: Server) -> Iterator[None]:
-    """Undoes what one test does to the server's process, users and configuration."""
-    from respkv.server_state import preserved
-
-    with preserved(respkv_server):
-        yield
-
-
 @pytest.fixture(autouse=True)
-def _respkv_restored_without_client(request: pytest.FixtureRequest) -> None:
-    """Extends `_respkv_restored` to tests that use only the server. Other tests start no server."""
+def _respkv_running(request: pytest.FixtureRequest) -> None:
+    """Starts the shared server again if an earlier test stopped it. Tests that do not use it start no server."""
     if "respkv_server" in request.fixturenames:
         from respkv import Server
 
-        if isinstance(request.getfixturevalue("respkv_server"), Server):  # a project may override the fixture
-            request.getfixturevalue("_respkv_restored")
+        server = request.getfixturevalue("respkv_server")
+        if isinstance(server, Server):  # a project may override the fixture
+            server.start()
 
 
-def _reset(client: redis.Redis) -> None:
-    """Ends running scripts and functions, unblocks clients, and deletes all functions and keys."""
+def _tidy_up(client: redis.Redis) -> None:
+    """Ends running scripts, functions and pauses, unblocks clients, and deletes all functions and keys."""
     from redis import ResponseError
 
-    for kill in (client.script_kill, client.function_kill):
-        with suppress(ResponseError):  # none is running
-            kill()
+    for end in (client.script_kill, client.function_kill, client.client_unpause):
+        with suppress(ResponseError):  # there is nothing to end
+            end()
     for other in client.client_list():
         if "b" in other["flags"]:  # it would consume what the next test writes
             client.client_unblock(int(other["id"]))

@@ -248,18 +248,11 @@ def test_fixtures_recover_from_whatever_a_test_does_to_the_server(pytester: pyte
 
         import pytest
 
-        from respkv import server_state
+        from respkv import pytest_plugin
 
+        pytest_plugin.CLEANUP_TIMEOUT_S = 5.0
         LIBRARY = "#!lua name=a\\nredis.register_function('f', function() redis.call('SET', 0, 1) while 1 do end end)"
         OPEN = []
-
-        @pytest.fixture(scope="session", autouse=True)
-        def setup(respkv_server):
-            server_state.TIMEOUT_S = 1.0
-            with respkv_server.client() as client:
-                client.execute_command("ACL SETUSER app on >a ~app:* +get (~other:* +set)")
-                client.config_set("maxmemory", "100mb")
-                return client.acl_list()
 
         def run_function(server, client):
             client.function_load(LIBRARY)
@@ -273,24 +266,37 @@ def test_fixtures_recover_from_whatever_a_test_does_to_the_server(pytester: pyte
 
         @pytest.mark.parametrize("damage", [
             run_function,
-            send("CONFIG SET maxmemory 1", "ACL SETUSER app -get", "ACL SETUSER b on", "CLIENT PAUSE 999999 WRITE"),
+            send("CLIENT PAUSE 999999 WRITE"),
             send("ACL SETUSER default resetpass >new"),
             send("CLIENT PAUSE 999999 ALL"),
             lambda server, client: server.stop(),
             lambda server, client: os.kill(client.info()["process_id"], signal.SIGSTOP),
             send(),
         ])
-        def test_damages(respkv_client, respkv_server, setup, damage):
+        def test_damages(respkv_client, respkv_server, damage):
             assert respkv_client.incr("k") == 1
-            assert [line.replace(" sanitize-payload", "") for line in respkv_client.acl_list()] == setup
-            assert respkv_client.config_get("maxmemory") == {"maxmemory": str(100 << 20)}
             damage(respkv_server, respkv_client)
 
-        @pytest.mark.parametrize("turn", range(2))
-        def test_uses_only_the_server(respkv_server, turn):
+        @pytest.mark.parametrize("attempt", range(2))
+        def test_uses_only_the_server(respkv_server, attempt):
             with respkv_server.client() as client:
-                assert client.incr("k") == turn + 2
-                client.execute_command("ACL SETUSER default -incrby")
+                assert client.ping()
+            respkv_server.stop()
         """
     )
     pytester.runpytest_subprocess("-p", "no:xdist").assert_outcomes(passed=9)
+
+
+def test_fixtures_keep_settings_and_users_between_tests(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile(
+        """
+        def test_configures(respkv_client):
+            respkv_client.config_set("maxmemory", "100mb")
+            respkv_client.execute_command("ACL SETUSER app on")
+
+        def test_finds_the_configuration(respkv_client):
+            assert respkv_client.config_get("maxmemory") == {"maxmemory": str(100 << 20)}
+            assert "app" in respkv_client.acl_users()
+        """
+    )
+    pytester.runpytest_subprocess("-p", "no:xdist").assert_outcomes(passed=2)
