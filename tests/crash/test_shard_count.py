@@ -50,6 +50,8 @@ def test_a_wiped_node_learns_the_shard_count_from_its_peers(replicas: int, lost:
             say_no_number(node)
             (node.directory / "shards").unlink()  # earlier releases did not write it
         lose_everything(victim)
+        if replicas == 1:
+            (victim.directory / "accept-data-loss").touch()
         cluster.start()
         assert "shards_learned" in victim.log()
         with victim.client() as client:
